@@ -25,6 +25,7 @@ from watchdog.system.completion import add_completion_command, generate_completi
 from watchdog.system.linux import die_with_parent, has_controlling_terminal
 from watchdog.system.logs import configure_logging, log
 from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.terminal import EscapingArgumentParser, escape_unencodable_output, print_error
 from watchdog.system.text_files import expand_user_path
 
 RUN_EXAMPLES = """\
@@ -62,7 +63,7 @@ POLICY_HELP = {
 
 
 def make_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = EscapingArgumentParser(
         prog="elastic-watchdog", description="Monitor GPUs and ranks, and report failures to the daemon."
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -196,6 +197,7 @@ def completion_command(args: argparse.Namespace) -> int:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
+    escape_unencodable_output()
     args = make_parser().parse_args(argv)
     commands: dict[str, Callable[[argparse.Namespace], int]] = {
         "run": run_command,
@@ -207,7 +209,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         code = commands[args.command](args)
         sys.stdout.flush()
     except WatchdogError as error:
-        print(f"elastic-watchdog: {error}", file=sys.stderr)
+        print_error(f"elastic-watchdog: {error}")
         code = error.exit_code
     except KeyboardInterrupt:
         code = 130

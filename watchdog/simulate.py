@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from datetime import timedelta
@@ -13,6 +12,7 @@ from pathlib import Path
 from watchdog.gpu_names import resolve_gpu_uuid
 from watchdog.simulator import UNKNOWN_ERROR, GpuState, Simulator, SimulatorError, Throttle
 from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.terminal import print_error
 
 Inject = Callable[[Simulator, str, argparse.Namespace], str | None]
 """Applies a fault to one GPU. Returns the GPU's new UUID if it has one."""
@@ -176,7 +176,7 @@ def run_simulate(args: argparse.Namespace, out: Callable[[str], object] = print)
                 for gpu in simulator.list() if args.inject is None else _inject_fault(simulator, args):
                     out(format_gpu(gpu))
     except SimulatorError as error:
-        print(f"elastic-watchdog simulate: {error}", file=sys.stderr)
+        print_error(f"elastic-watchdog simulate: {error}")
         return error.exit_code
     return 0
 

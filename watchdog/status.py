@@ -15,6 +15,7 @@ from typing import Any
 
 from watchdog.errors import NotRunning
 from watchdog.policy.state import write_atomically
+from watchdog.system.terminal import escape_controls
 
 STATUS_FILE_NAME = "watchdog.json"
 STATUS_WRITE_INTERVAL_S = 0.5
@@ -100,7 +101,7 @@ def render_status(status: dict[str, Any]) -> str:
     if status["ranks"]:
         lines += ["", f"RANK  INC.  {'HEARTBEAT':<12}  {'PHASE':<10}  {'STEP':>9}  {'SILENT':>8}  VERDICT"]
         lines += [_format_rank(rank) for rank in status["ranks"]]
-    return "\n".join(lines)
+    return "\n".join(map(escape_controls, lines))
 
 
 def _format_group(status: dict[str, Any]) -> str:

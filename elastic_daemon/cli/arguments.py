@@ -17,8 +17,10 @@ from elastic_daemon import __version__
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
 from elastic_daemon.settings.reference import SettingInfo, all_settings
 from elastic_daemon.settings.schema import Device, Settings, default_device, is_port
+from elastic_daemon.settings.values import parse_number
 from watchdog.system.completion import add_completion_command
 from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.terminal import EscapingArgumentParser
 from watchdog.system.text_files import expand_user_path
 
 DEFAULT_MTBF_HOURS: Final = 50_000.0
@@ -169,7 +171,7 @@ METAVARS = {
 
 def make_parser() -> argparse.ArgumentParser:
     """Build the parser of `elastic-daemon`."""
-    parser = argparse.ArgumentParser(
+    parser = EscapingArgumentParser(
         prog="elastic-daemon", description="Keeps large Mixture-of-Experts models serving when GPUs fail."
     )
     parser.add_argument("--version", action="version", version=__version__)
@@ -253,9 +255,9 @@ def _argparse_options(name: str) -> dict[str, Any]:
     if Path in kinds:
         return {"metavar": "DIR" if name.endswith("_dir") else "FILE"}
     if float in kinds:
-        return {"type": float, "metavar": "S"}
+        return {"type": _parse_number, "metavar": "S"}
     if int in kinds and Ellipsis not in kinds:
-        return {"type": int, "metavar": METAVARS.get(name, "N")}
+        return {"type": _parse_number, "metavar": METAVARS.get(name, "N")}
     return {"metavar": METAVARS.get(name, "TEXT")}
 
 
@@ -340,7 +342,7 @@ def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add("--host", default=Settings.model_fields["host"].default, help="address for --ports (default: %(default)s)")
     add(
         "--shutdown-timeout",
-        type=float,
+        type=_parse_number,
         default=Settings.model_fields["shutdown_timeout"].default,
         metavar="S",
         help="seconds for proxied requests to finish at shutdown (default: %(default)s)",
@@ -377,6 +379,13 @@ def _add_plan_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     )
     add("--recovery-seconds", type=_parse_non_negative, metavar="S", help=recovery_help)
     add("--json", action="store_true", help="print all results as JSON")
+
+
+def _parse_number(text: str) -> int | float:
+    try:
+        return parse_number(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"expected a number, got {text!r}") from None
 
 
 def _parse_rank(text: str) -> int:

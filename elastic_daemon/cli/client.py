@@ -6,7 +6,6 @@ import argparse
 import os
 import socket
 import ssl
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +20,7 @@ from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
 from elastic_daemon.settings.schema import api_key_header
 from elastic_daemon.settings.tls import describe_os_error
 from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.terminal import print_error
 
 PEM_CERTIFICATE, PEM_PRIVATE_KEY = b"-----BEGIN CERTIFICATE-----", b"PRIVATE KEY-----"
 
@@ -141,10 +141,10 @@ def find_runtime_dir(*, mutating: bool) -> tuple[Path, Path | None]:
     # A command meant for a daemon that has crashed or is still starting must not reach another daemon.
     if not (os.path.lexists(own / LOCK_FILE) or os.path.lexists(http_socket_path(own))):
         if mutating:
-            print(f"elastic-daemon: using the system service in {service}", file=sys.stderr)
+            print_error(f"elastic-daemon: using the system service in {service}")
         return service, None
     hint = f"for the system service, pass --runtime-dir {service}"
-    print(f"elastic-daemon: using your own daemon in {own}; {hint}", file=sys.stderr)
+    print_error(f"elastic-daemon: using your own daemon in {own}; {hint}")
     return own, None
 
 

@@ -6,6 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from rich.console import Console
+from rich.text import Text
+
+from watchdog.system.terminal import escape_controls
 
 PIPE_WIDTH = 250
 """Output width when the output is not a terminal."""
@@ -16,6 +19,11 @@ def make_console(*, stderr: bool = False) -> Console:
     if not console.is_terminal:
         console.width = PIPE_WIDTH
     return console
+
+
+def escaped_text(text: str, style: str = "") -> Text:
+    """Return one line that has neither markup nor control characters."""
+    return Text(escape_controls(text), style)
 
 
 def format_duration(seconds: float) -> str:

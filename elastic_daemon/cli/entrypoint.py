@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from elastic_daemon.cli.arguments import make_parser
+from elastic_daemon.cli.commands.config import show_config
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query, parse_serve_argv, show_help
 from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
 from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
@@ -25,12 +26,12 @@ from elastic_daemon.concurrency import exit_process
 from elastic_daemon.errors import ConfigError, ElasticError, explain_import_errors
 from elastic_daemon.process.startup import reserve_title_space
 from elastic_daemon.settings.early_flags import partition_flags
-from elastic_daemon.settings.reference import config_entries, to_json, to_toml
 from elastic_daemon.settings.resolve import add_config_locations
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.logs import configure_logging
 from watchdog.system.completion import generate_completion
+from watchdog.system.terminal import escape_unencodable_output, print_error
 
 if TYPE_CHECKING:
     from elastic_daemon.master.process import SupervisorResources
@@ -52,6 +53,7 @@ VLLM_FLAG_COMMANDS = ("serve", "config")
 
 def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> None:
     """Run a command and exit with its status. With `begin`, `serve` calls that instead of starting a master process."""
+    escape_unencodable_output()
     parser = make_parser()
     argv = list(sys.argv[1:] if argv is None else argv)
     if argv[:1] == ["--"]:  # only some Python versions accept it in argparse
@@ -67,7 +69,7 @@ def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> N
                 code = _run_command(parser, parser.parse_args(argv))
                 sys.stdout.flush()
     except ElasticError as error:
-        print(f"elastic-daemon: {error}", file=sys.stderr)
+        print_error(f"elastic-daemon: {error}")
         code = error.exit_code
     except KeyboardInterrupt:
         code = 130
@@ -126,9 +128,7 @@ def _run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], boots
         return _run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]], bootstrap)
     if not show_only:
         return run_serve(sources, bootstrap)
-    entries = config_entries(loaded)
-    print(to_json(entries) + "\n" if "json" in args else to_toml(entries), end="", flush=True)
-    return 0
+    return show_config(loaded, as_json="json" in args)
 
 
 def run_serve(sources: SettingsSources, bootstrap: Bootstrap | None = None) -> int:
@@ -158,6 +158,8 @@ def run_serve(sources: SettingsSources, bootstrap: Bootstrap | None = None) -> i
     log = structlog.get_logger("elastic_daemon")
     for warning in loaded.exposed_key_warnings:
         log.warning("key_exposed", reason=warning)
+    for warning in loaded.ambiguities:
+        log.warning("setting_ambiguous", reason=warning)
     for label in loaded.quoted_keys:
         log.warning("key_in_quotes", reason=f"{label}: the surrounding quotes count as part of the key; remove them")
     resources = (bootstrap or partial(run_master, shim_link=shim_link))(settings, sources.environ)

@@ -9,11 +9,11 @@ from __future__ import annotations
 import argparse
 import contextlib
 from collections.abc import Collection, Sequence
-from itertools import pairwise
-from pathlib import Path
 
-from elastic_daemon.settings.resolve import CONFIG_FLAG, table_to_flags
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.resolve import CONFIG_FLAG, Layer, extract_vllm_table, table_to_flags
 from elastic_daemon.settings.vllm_flags import flag_arity
+from watchdog.system.text_files import expand_user_path, read_text
 
 NOT_ABBREVIATIONS = ("--", "--data-parallel-size")
 """Prefixes of flags that are read here, but not abbreviations of them."""
@@ -21,7 +21,9 @@ NOT_ABBREVIATIONS = ("--", "--data-parallel-size")
 
 def preparse_flags(parser: argparse.ArgumentParser, argv: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
     """Parse like `parse_known_args`, but accept vLLM's abbreviations, underscores and `--config` file."""
-    words = (*_flags_from_config_file(argv), *argv)
+    words = tuple(argv)
+    with contextlib.suppress(ConfigError):  # reported when vLLM parses the flags
+        words = (*_flags_from_config_file(argv), *argv)
     return parser.parse_known_args([_expand_abbreviation(word, parser._option_string_actions) for word in words])
 
 
@@ -57,11 +59,27 @@ def _expand_abbreviation(word: str, names: Collection[str]) -> str:
     return word
 
 
-def _flags_from_config_file(argv: Sequence[str]) -> tuple[str, ...]:
-    for flag, path in pairwise(argv):
-        if flag == CONFIG_FLAG:
-            with contextlib.suppress(Exception):  # vLLM reports an invalid file
-                import yaml
+def expand_config_flag(argv: Sequence[str]) -> tuple[str, ...]:
+    """Replace `--config FILE` with the file's flags, which vLLM's own reader would misread. Raises ConfigError."""
+    if CONFIG_FLAG not in argv[:-1]:
+        return tuple(argv)
+    index = argv.index(CONFIG_FLAG)
+    return (*_flags_from_config_file(argv), *argv[:index], *argv[index + 2 :])
 
-                return table_to_flags(yaml.safe_load(Path(path).read_bytes()))
-    return ()
+
+def read_vllm_config_file(argv: Sequence[str]) -> Layer:
+    """Return the entries of the YAML file that `--config` names in vLLM's flags, if any. Raises ConfigError."""
+    if CONFIG_FLAG not in argv[:-1]:
+        return {}
+    from elastic_daemon.settings.yaml_file import from_yaml  # PyYAML is slow to import
+
+    path = expand_user_path(argv[argv.index(CONFIG_FLAG) + 1])
+    try:
+        text = read_text(path)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{CONFIG_FLAG} {path}: {getattr(error, 'strerror', error)}") from error
+    return from_yaml(text, str(path), ())
+
+
+def _flags_from_config_file(argv: Sequence[str]) -> tuple[str, ...]:
+    return table_to_flags(extract_vllm_table(read_vllm_config_file(argv)))

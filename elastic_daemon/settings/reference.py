@@ -18,6 +18,7 @@ from pydantic_core import PydanticUndefined
 from elastic_daemon.settings.resolve import VLLM_TABLE, to_env_var, to_flag, to_flag_value
 from elastic_daemon.settings.schema import FLAG_SETTINGS, SECRET_SETTINGS, Settings
 from elastic_daemon.settings.sources import LoadedSettings
+from watchdog.system.terminal import escape_controls
 
 MASK = "********"
 
@@ -187,12 +188,12 @@ def _to_toml_compatible(value: Any) -> Any:
 
 def _toml_line(key: str, value: Any, origin: str) -> str:
     text = f"# {key} =" if value is None else f"{key} = {toml_value(value)}"
-    return f"{text:<40}  # {origin}".replace("\n", " ")
+    return escape_controls(f"{text:<40}  # {origin}")
 
 
 def toml_value(value: Any) -> str:
     if isinstance(value, str):
-        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+        return escape_controls(json.dumps(value, ensure_ascii=False))
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, Mapping):

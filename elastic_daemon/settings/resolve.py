@@ -1,19 +1,19 @@
-"""Parses flags, environment variables and TOML into layers of values that remember their source, and merges them."""
+"""Builds layers of values that remember their source from flags, environment variables and files, and merges them."""
 
 from __future__ import annotations
 
 import json
 import re
-import tomllib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.environment import THIRD_PARTY_ENV_VARS
+from elastic_daemon.settings.values import TYPOGRAPHIC_QUOTES, TYPOGRAPHIC_QUOTES_HINT, Tree, to_vllm_value
+from elastic_daemon.settings.vllm_flag_names import ALL_FLAGS, find_flag, is_vllm_flag
 from elastic_daemon.settings.vllm_flags import NON_NEGATABLE_FLAGS, OPTIONAL_VALUE_FLAGS
-from watchdog.system.text_files import TextFileError, parse_toml
 
 VLLM_TABLE = "vllm"
 """The TOML table that holds vLLM's flags."""
@@ -38,6 +38,7 @@ class SourcedValue:
     value: Any
     origin: str
     label: str
+    warnings: tuple[str, ...] = ()
 
 
 Layer = Mapping[str, SourcedValue]
@@ -61,7 +62,7 @@ def from_flags(flags: Mapping[str, Any], known: Collection[str]) -> dict[str, So
     layer = {}
     for name, value in flags.items():
         if name not in known:
-            raise ConfigError(f"{to_flag(name)}: no such setting{_typo_hint(name, known, to_flag)}")
+            raise ConfigError(f"{to_flag(name)}: no such setting{typo_hint(name, known, to_flag)}")
         origin = {"model": "MODEL", "engine_flags": "flags of vLLM"}.get(name, to_flag(name))
         layer[name] = SourcedValue(value, origin, origin)
     return layer
@@ -84,9 +85,11 @@ def from_environment(
         name = variable.removeprefix(ENV_PREFIX).lower()
         value = text.strip() if name in security_settings else strip_quotes(text)
         if name in known and variable == to_env_var(name):
+            if text.lstrip().startswith(TYPOGRAPHIC_QUOTES):
+                raise ConfigError(f"{variable}: {TYPOGRAPHIC_QUOTES_HINT}")
             if value or name in security_settings:
                 layer[name] = SourcedValue(value, variable, variable)
-        elif value and not THIRD_PARTY_ENV_VARS.fullmatch(variable) and (hint := _typo_hint(name, known, to_env_var)):
+        elif value and not THIRD_PARTY_ENV_VARS.fullmatch(variable) and (hint := typo_hint(name, known, to_env_var)):
             workaround = f"if it belongs to other software, hide it: env -u {variable} elastic-daemon ..."
             raise ConfigError(f"{variable}: no such setting{hint} ({workaround})")
     return layer
@@ -101,32 +104,53 @@ def strip_quotes(value: str) -> str:
     return value
 
 
-def from_toml(text: str, path: str, known: Collection[str]) -> dict[str, SourcedValue]:
-    """Return the file's layer, with vLLM's flags as `vllm.NAME`. Raises ConfigError with the path and line.
+class FileLayer:
+    """Collects the entries of a settings file. Its methods raise ConfigError with the file and line."""
 
-    Keys are case-insensitive and may use dashes or underscores.
-    """
-    try:
-        content = parse_toml(text)
-    except TextFileError as error:  # its message has the line and column
-        raise ConfigError(f"{path}: {error}") from error
-    lines = toml_key_lines(text)
-    layer: dict[str, SourcedValue] = {}
-    for parts, value in _toml_entries(content, path, lines):
-        *table, key = parts
-        origin = f"{path}:{lines[parts]}"
-        name = key.replace("-", "_").lower()
-        label = f"{origin}: {'.'.join(parts)}"
-        if table and name in known:
-            raise ConfigError(f"{label}: this is a daemon setting; move it above [{VLLM_TABLE}]")
-        if not table and name not in known:
-            hint = _typo_hint(name, known, str) or f"; if {to_flag(name)} is a vLLM flag, move it under [{VLLM_TABLE}]"
-            raise ConfigError(f"{label}: no such setting{hint}")
-        full_name = to_vllm_key(name, origin) if table else name
-        if full_name in layer:
-            raise ConfigError(f"{label}: given twice, first at {layer[full_name].origin}")
-        layer[full_name] = SourcedValue(value, origin, label)
-    return layer
+    def __init__(self, settings: Collection[str]) -> None:
+        self.entries: dict[str, SourcedValue] = {}
+        self._settings = settings
+        self._origins: dict[str, str] = {}
+
+    def add_setting(self, name: str, entry: SourcedValue) -> None:
+        self._reject_duplicate(name, entry.origin, entry.label)
+        self.entries[name] = entry
+
+    def add_vllm_flag(
+        self, name: str, tree: Tree | None, origin: str, label: str, warnings: Sequence[str] = ()
+    ) -> None:
+        """Add the flag as `vllm.NAME`. Without a `tree`, the flag stays unset."""
+        if tree is None:
+            key, value = f"{VLLM_TABLE}.{name}", None
+        else:
+            key, warnings = to_vllm_key(name, origin), list(warnings)
+            # A plugin may add flags, so vLLM judges the other unknown names.
+            if not is_vllm_flag(name) and (closest := closest_name(name, self._settings)) in self._settings:
+                raise ConfigError(f"{label}: no such setting; did you mean {closest}?")
+            try:
+                value = to_vllm_value(name, tree, warnings)
+            except ValueError as error:
+                raise ConfigError(f"{label}: {error}") from None
+        head, dot, field = name.partition(".")
+        self._reject_duplicate((find_flag(head) or head).replace("--no-", "--", 1) + dot + field, origin, label)
+        self.entries[key] = SourcedValue(value, origin, label, tuple(warnings))
+
+    def _reject_duplicate(self, name: str, origin: str, label: str) -> None:
+        if name in self._origins:
+            raise ConfigError(f"{label}: given twice, first at {self._origins[name]}")
+        self._origins[name] = origin
+
+
+def normalize_key(key: str) -> str:
+    """Return a file's key in lowercase with underscores. The part after a dot is a JSON key, and stays as it is."""
+    head, dot, field = key.partition(".")
+    return head.replace("-", "_").lower() + dot + field
+
+
+def closest_name(name: str, settings: Collection[str]) -> str | None:
+    """Return the setting or vLLM flag that `name` is likely a typo of, with underscores."""
+    names = {*settings, *(normalize_key(flag.removeprefix("--")) for flag in ALL_FLAGS)}
+    return next(iter(get_close_matches(name.partition(".")[0], sorted(names), 1, TYPO_SIMILARITY)), None)
 
 
 def to_vllm_key(name: str, origin: str) -> str:
@@ -134,48 +158,12 @@ def to_vllm_key(name: str, origin: str) -> str:
     flag = name.partition(".")[0]
     if not FLAG_NAME.fullmatch(flag):  # the message omits the name, which may include the value
         raise ConfigError(f"{origin}: expected a flag name without leading dashes, such as max-model-len")
-    if not any(secret.startswith(flag) for secret in SECRET_FLAGS) and (hint := _typo_hint(flag, SECRET_FLAGS, str)):
+    if not any(secret.startswith(flag) for secret in SECRET_FLAGS) and (hint := typo_hint(flag, SECRET_FLAGS, str)):
         raise ConfigError(f"{origin}: no such setting{hint}")
     return f"{VLLM_TABLE}.{name}"
 
 
-def _toml_entries(
-    content: Mapping[str, Any], path: str, lines: Mapping[tuple[str, ...], int]
-) -> Iterator[tuple[tuple[str, ...], Any]]:
-    for key, value in content.items():
-        if key.lower() != VLLM_TABLE:
-            yield (key,), value
-        elif isinstance(value, dict):
-            yield from (((key, flag), flag_value) for flag, flag_value in value.items())
-        else:
-            raise ConfigError(f"{path}:{lines[key,]}: {key}: expected a table, [{key}], of vLLM's flags")
-
-
-def toml_key_lines(text: str) -> dict[tuple[str, ...], int]:
-    """Return the first line (from 1) of each top-level and second-level key in the valid TOML `text`."""
-    lines: dict[tuple[str, ...], int] = {}
-    header, pending, start = "", "", 1
-    for number, line in enumerate(text.split("\n"), 1):
-        if not pending:
-            start = number
-        pending += line + "\n"
-        try:
-            # Parse one statement at a time. An incomplete one, such as part of a multi-line string, fails.
-            content = tomllib.loads(header + pending)
-        except ValueError:
-            continue
-        if pending.lstrip().startswith("["):
-            header = pending
-        for key, value in content.items():
-            lines.setdefault((key,), start)
-            table = value[-1] if isinstance(value, list) and value else value
-            for subkey in table if isinstance(table, dict) else ():
-                lines.setdefault((key, subkey), start)
-        pending = ""
-    return lines
-
-
-def _typo_hint(name: str, known: Collection[str], format_name: Callable[[str], str]) -> str:
+def typo_hint(name: str, known: Collection[str], format_name: Callable[[str], str]) -> str:
     matches = get_close_matches(name, sorted(known), 1, TYPO_SIMILARITY)
     return f"; did you mean {format_name(matches[0])}?" if matches else ""
 
@@ -183,7 +171,8 @@ def _typo_hint(name: str, known: Collection[str], format_name: Callable[[str], s
 def extract_vllm_table(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
     """Return the values of the file's vLLM flags, by name with underscores."""
     prefix = VLLM_TABLE + "."
-    return {name.removeprefix(prefix): entry.value for name, entry in given.items() if name.startswith(prefix)}
+    values = {name: entry.value for name, entry in given.items() if entry.value is not None}
+    return {name.removeprefix(prefix): value for name, value in values.items() if name.startswith(prefix)}
 
 
 def table_to_flags(table: Mapping[str, Any]) -> tuple[str, ...]:
@@ -193,7 +182,7 @@ def table_to_flags(table: Mapping[str, Any]) -> tuple[str, ...]:
         head, dot, field = name.partition(".")
         flag = to_flag(head) + dot + field
         match value:
-            case bool() if dot:
+            case bool() | list() if dot and not field.endswith("+"):  # vLLM splits the value of `x.y+` at commas
                 flags.append(f"{flag}={to_flag_value(value)}")
             case True:
                 flags.append(flag)

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import shlex
 from enum import StrEnum
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, field_validator
 
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.resolve import table_to_flags
 from elastic_daemon.settings.tls import TlsConfig
+from elastic_daemon.settings.values import parse_number
 from watchdog.system.runtime_dir import default_runtime_dir
 
 BUNDLED_MODEL = Path(__file__).parents[1] / "models" / "tiny_moe"
@@ -100,6 +102,16 @@ def _is_header_safe(key: str) -> bool:
     return bool(key) and all("!" <= character <= "~" for character in key)
 
 
+def _to_number(value: Any) -> Any:
+    """Parse text as a number, or leave it to the field's validation. That would accept a boolean as 0 or 1."""
+    if isinstance(value, bool):
+        raise ValueError("expected a number")
+    with contextlib.suppress(ValueError):
+        if isinstance(value, str) and (number := parse_number(value)) > -math.inf:
+            return number
+    return value
+
+
 def _reloadable(default: Any, **kwargs: Any) -> Any:
     """Declare a setting that a reload applies. All others need a restart."""
     return Field(default, json_schema_extra={"reloadable": True}, **kwargs)
@@ -176,15 +188,18 @@ class Settings(BaseModel):
     def _lowercase(cls, value: Any) -> Any:
         return value.lower() if isinstance(value, str) else value
 
-    @field_validator(
-        "hold_timeout", "start_timeout", "shutdown_timeout", "queue_timeout", "gpu_probation", mode="before"
-    )
+    @field_validator("*", mode="before")
     @classmethod
-    def _clamp_duration(cls, value: Any) -> Any:
-        with contextlib.suppress(TypeError, ValueError, OverflowError):  # left to the field's own validation
-            if float(value) > FOREVER_S:
-                return FOREVER_S
-        return value
+    def _parse_numbers(cls, value: Any, info: ValidationInfo) -> Any:
+        """Read numbers in the same way from all sources. All float settings are durations."""
+        annotation = cls.model_fields[str(info.field_name)].annotation
+        if annotation == tuple[int, ...]:
+            items = value.split(",") if isinstance(value, str) else value
+            return tuple(map(_to_number, items)) if isinstance(items, list | tuple) else items
+        if annotation is float:
+            number = _to_number(value)
+            return min(number, FOREVER_S) if isinstance(number, int | float) else number
+        return _to_number(value) if int in (annotation, *get_args(annotation)) else value
 
     @field_validator("host")
     @classmethod
@@ -194,11 +209,6 @@ class Settings(BaseModel):
         if re.search(r"[]/[]", address) or address.count(":") == 1:
             raise ValueError("expected the address of an interface or a host name only; set the port with --port")
         return address
-
-    @field_validator("more_ports", mode="before")
-    @classmethod
-    def _split_ports(cls, value: Any) -> Any:
-        return tuple(value.split(",")) if isinstance(value, str) else value
 
     @field_validator("more_ports")
     @classmethod
@@ -394,12 +404,12 @@ class Settings(BaseModel):
 
 def api_key_header() -> dict[str, str]:
     """Return a client's auth header: the first key in `$ELASTIC_API_KEY`, else `$VLLM_API_KEY`."""
-    keys = [key for key in os.environ.get("ELASTIC_API_KEY", "").split(",") if key]
+    keys = [key for key in os.environ.get("ELASTIC_API_KEY", "").strip().split(",") if key]
     key = keys[0] if keys else os.environ.get("VLLM_API_KEY")
     return {"Authorization": f"Bearer {key}"} if key else {}
 
 
 def admin_key_header() -> dict[str, str]:
     """Return the auth header for operations: `$ELASTIC_ADMIN_KEY`, else the API key."""
-    key = os.environ.get("ELASTIC_ADMIN_KEY")
+    key = os.environ.get("ELASTIC_ADMIN_KEY", "").strip()
     return {"Authorization": f"Bearer {key}"} if key else api_key_header()

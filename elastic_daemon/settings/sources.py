@@ -16,6 +16,7 @@ from pydantic import ValidationError
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS, env_conflict_hint, settings_from_vllm_env
+from elastic_daemon.settings.key_file import parse_key_file
 from elastic_daemon.settings.resolve import (
     VLLM_TABLE,
     Layer,
@@ -23,7 +24,6 @@ from elastic_daemon.settings.resolve import (
     extract_vllm_table,
     from_environment,
     from_flags,
-    from_toml,
     merge_layers,
     strip_quotes,
     table_to_flags,
@@ -32,6 +32,7 @@ from elastic_daemon.settings.resolve import (
 )
 from elastic_daemon.settings.schema import FLAG_SETTINGS, SECRET_SETTINGS, SECURITY_SETTINGS, Device, Settings
 from elastic_daemon.settings.tls import TlsError
+from elastic_daemon.settings.toml_file import from_toml
 from elastic_daemon.settings.vllm_flags import extract_security_flags
 from watchdog.system.text_files import expand_user_path, read_text
 
@@ -39,6 +40,8 @@ GPU_DEVICE_FILE: Final = re.compile(r"nvidia\d+")
 GPU_ID_PATTERN: Final = re.compile(r"GPU-|MIG-|\d+$")
 
 CONFIG_ENV_VAR = "ELASTIC_CONFIG"
+
+MAX_REPORTED_LINES = 3
 
 NON_SETTING_ENV_VARS = frozenset({
     CONFIG_ENV_VAR, *CLIENT_TLS_ENV_VARS.values(), "ELASTIC_NVML_SIMULATOR", "ELASTIC_FAULT_TRANSFER",
@@ -59,7 +62,7 @@ class LoadedSettings:
     """The settings, and in `explicit` the source of each one that was given.
 
     `exposed_key_warnings` describes keys that other users can read. `quoted_keys` has the sources of keys that are
-    enclosed in quotes, which count as part of the key.
+    enclosed in quotes, which count as part of the key. `ambiguities` describes values that may be misread.
     """
 
     settings: Settings
@@ -67,6 +70,7 @@ class LoadedSettings:
     file: Path | None = None
     exposed_key_warnings: tuple[str, ...] = ()
     quoted_keys: tuple[str, ...] = ()
+    ambiguities: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -82,7 +86,7 @@ class SettingsSources:
 
     @property
     def file(self) -> Path | None:
-        name = self.flags.get("config") or self.environ.get(CONFIG_ENV_VAR)
+        name = self.flags.get("config") or strip_quotes(self.environ.get(CONFIG_ENV_VAR, ""))
         return expand_user_path(str(name)) if name else None
 
     def load_partial(self, *names: str) -> LoadedSettings:
@@ -111,7 +115,8 @@ class SettingsSources:
         secret_flags = self.flags.keys() & SECRET_SETTINGS
         warnings = [f"{given[name].label}: other users can see the key in `ps`" for name in secret_flags]
         config_with_keys = [self.file] if self.file and given.keys() & SECRET_SETTINGS else []
-        for file in config_with_keys + _read_key_files(values, given):
+        ambiguities = [f"{entry.label}: {warning}" for entry in given.values() for warning in entry.warnings]
+        for file in config_with_keys + _read_key_files(values, given, ambiguities):
             if hint := _permission_hint(file):
                 warnings.append(f"{file}: other users can read the keys in this file; use {hint}")
         settings = _validate_settings(values, given)
@@ -125,9 +130,8 @@ class SettingsSources:
         admin_key = (settings.admin_key.get_secret_value(),) if settings.admin_key is not None else ()
         keys = {"api_key": settings.api_key, "admin_key": admin_key}
         quoted = tuple(given[name].label for name in keys if any(strip_quotes(key) != key for key in keys[name]))
-        return LoadedSettings(
-            settings.with_consumed_flags(self.consumed_flags), given, self.file, tuple(sorted(warnings)), quoted
-        )
+        settings = settings.with_consumed_flags(self.consumed_flags)
+        return LoadedSettings(settings, given, self.file, tuple(sorted(warnings)), quoted, tuple(ambiguities))
 
     def _layers(self) -> list[Layer]:
         flags = {name: value for name, value in self.flags.items() if name != "config"}
@@ -156,7 +160,7 @@ class SettingsSources:
         try:
             return from_toml(text, str(path), SETTING_NAMES)
         except ConfigError:
-            if path.suffix not in (".yaml", ".yml"):
+            if path.suffix.lower() not in (".yaml", ".yml"):
                 raise
         from elastic_daemon.settings.yaml_file import from_yaml  # PyYAML is slow to import
 
@@ -254,23 +258,26 @@ def _permission_hint(file: Path) -> str | None:
     return "chmod 640, with a group that the daemon is in" if stat.st_mode & 0o004 else None
 
 
-def _read_key_files(values: dict[str, Any], given: dict[str, SourcedValue]) -> list[Path]:
-    """Add the keys from key files to `values`, and return the files. Raises ConfigError."""
+def _read_key_files(values: dict[str, Any], given: dict[str, SourcedValue], warnings: list[str]) -> list[Path]:
+    """Add the contents of key files to `values` and `warnings`, and return the files. Raises ConfigError."""
     files = []
     for setting in SECRET_SETTINGS:
         if (entry := given.get(f"{setting}_file")) is None:
             continue
         files.append(path := Path(str(entry.value)))
         try:
-            lines = [line.strip() for line in read_text(path).splitlines()]
+            key_file = parse_key_file(read_text(path))
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ConfigError(f"{entry.label}: {path} cannot be read: {reason}") from None
-        keys = [line for line in lines if line and not line.startswith("#")]
-        if not keys:
+        if errors := [f"{path}:{line}: {error}" for line, error in key_file.errors.items()]:
+            more = f" (and {len(errors) - MAX_REPORTED_LINES} more)" if len(errors) > MAX_REPORTED_LINES else ""
+            raise ConfigError(f"{entry.label}: {'. '.join(errors[:MAX_REPORTED_LINES])}{more}")
+        warnings += (f"{path}:{line}: {warning}" for line, warning in key_file.warnings.items())
+        if not (keys := list(key_file.keys.values())):
             raise ConfigError(f"{entry.label}: {path} contains no key")
         if setting == "admin_key" and (len(keys) > 1 or setting in values):
-            raise ConfigError(f"{entry.label}: only one admin key may be given")
+            raise ConfigError(f"{entry.label}: {path}:{max(key_file.keys)}: only one admin key may be given")
         existing = values.get(setting, ())
         existing = [key for key in existing.split(",") if key] if isinstance(existing, str) else existing
         values[setting] = (*existing, *keys) if setting == "api_key" else keys[0]

@@ -1,67 +1,150 @@
-"""Parses the YAML file of `vllm serve --config`, in which the daemon's settings and vLLM's flags are mixed."""
+"""Parses the YAML file of `vllm serve --config`, in which the daemon's settings and vLLM's flags are mixed.
+
+PyYAML only supplies the structure. It implements YAML 1.1, which reads `0123` as octal and `12:30` as 750, and it
+silently drops a repeated key.
+"""
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import yaml
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.resolve import VLLM_TABLE, SourcedValue, to_vllm_key
-from elastic_daemon.settings.schema import SECRET_SETTINGS
+from elastic_daemon.settings.resolve import VLLM_TABLE, FileLayer, SourcedValue, normalize_key
+from elastic_daemon.settings.values import TYPOGRAPHIC_QUOTES, TYPOGRAPHIC_QUOTES_HINT, Scalar, Tree, parse_number
+from elastic_daemon.settings.vllm_flag_names import TEXT_FLAGS, find_flag
 
 YAML_NAME_IN_ERROR = re.compile(r"\b(alias|tag|handle) ['\"].*")
 """Matches a name that a YAML error quotes. It may be a secret key that happens to start with `*` or `!`."""
 
+QUOTES_HINT = "put quotes around a value that begins with * or !"
 
-class _Loader(yaml.SafeLoader):
-    """Loads timestamps as strings: no flag takes a date, so such a value is a key, a name or a revision."""
+STANDARD_TAG = "tag:yaml.org,2002:"
+JSON_EXPONENT = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?[eE][-+]?\d+")
+"""A number in JSON and YAML 1.2, but mostly a string in YAML 1.1."""
+LEADING_ZERO = re.compile(r"[-+]?0[\d_]+")
+IRREGULAR_DIGIT_GROUP = re.compile(r"\d{4}_|_(?!\d{3}(?!\d))")
 
 
-_Loader.add_constructor("tag:yaml.org,2002:timestamp", _Loader.construct_yaml_str)
+class _NodeError(yaml.MarkedYAMLError):
+    def __init__(self, node: yaml.Node, problem: str) -> None:
+        super().__init__(problem=problem, problem_mark=node.start_mark)
 
 
 def from_yaml(text: str, path: str, known: Collection[str]) -> dict[str, SourcedValue]:
     """Return the file's layer, with vLLM's flags as `vllm.NAME`, omitting empty ones. Raises ConfigError."""
-    try:
-        loader = _Loader(text)
-        root = loader.get_single_node()
-        content = None if root is None else loader.construct_document(root)  # also merges `<<` keys into `root`
-    except Exception as error:  # tags can raise any type. The full message quotes the line, which may contain a key
-        mark, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None)
-        problem = problem and YAML_NAME_IN_ERROR.sub(r"\1: put quotes around a value that begins with * or !", problem)
-        raise ConfigError(f"{path}{f':{mark.line + 1}' if mark else ''}: {problem or 'invalid YAML'}") from None
-    if root is None or content is None:
-        return {}
-    if not isinstance(content, dict) or not all(isinstance(key, str) for key in content):
-        raise ConfigError(f"{path}: expected a mapping of flag names to values, such as `max-model-len: 8192`")
-    nodes = {key.value: (key.start_mark.line + 1, node) for key, node in root.value}
-    layer = {}
-    for key, value in content.items():
-        line, node = nodes[key]
-        origin = f"{path}:{line}"
-        flag, dot, field = key.partition(".")
-        name = flag.replace("-", "_").lower() + dot + field
+    layer = FileLayer(known)
+    for key, line, tree in _parse(text, path):
+        origin, name = f"{path}:{line}", normalize_key(key)
+        label = f"{origin}: {key}"
         if name == VLLM_TABLE:
-            raise ConfigError(f"{origin}: {key}: in YAML, vLLM's flags go at the top level, next to the settings")
+            raise ConfigError(f"{label}: in YAML, vLLM's flags go at the top level, next to the settings")
         if name in known:
-            layer[name] = SourcedValue(_to_setting_value(name, value, node), origin, f"{origin}: {key}")
-        elif value not in (None, []):
-            layer[to_vllm_key(name, origin)] = SourcedValue(value, origin, f"{origin}: {key}")
-    return layer
+            layer.add_setting(name, SourcedValue(_to_setting_value(name, tree, label), origin, label))
+        elif isinstance(tree, Scalar) and tree.value is None and not ("." in name and tree.text):
+            layer.add_vllm_flag(name, None, origin, label, _check_null(name, tree.text, label))
+        else:
+            layer.add_vllm_flag(name, None if tree == [] and "." not in name else tree, origin, label)
+    return layer.entries
 
 
-def _to_setting_value(name: str, value: Any, node: yaml.Node) -> Any:
-    """Return the value as written, since YAML turns `off` into false and the key 0123 into 83. Commas split no key."""
-    if value in (None, "", []):
+def _to_setting_value(name: str, tree: Tree, label: str) -> str | list[str]:
+    """Return the text, which `Settings` validates like a flag's. Commas split no key."""
+    if tree == [] or (isinstance(tree, Scalar) and tree.value in (None, "")):
         return ""
-    if isinstance(value, list):
-        return [_scalar_text(name, *item) for item in zip(value, node.value, strict=True)]
-    return [_scalar_text(name, value, node)] if name == "api_key" else _scalar_text(name, value, node)
+    items = tree if isinstance(tree, list) else [tree]
+    texts = [item.text for item in items if isinstance(item, Scalar)]
+    if len(texts) < len(items):
+        raise ConfigError(f"{label}: expected no nested values; put quotes around text that has brackets or `: `")
+    return texts if isinstance(tree, list) or name == "api_key" else texts[0]
 
 
-def _scalar_text(name: str, value: Any, node: yaml.Node) -> str:
-    as_written = isinstance(node, yaml.ScalarNode) and (name in SECRET_SETTINGS or isinstance(value, bool))
-    return str(node.value if as_written else value)
+def _check_null(name: str, text: str, label: str) -> tuple[str, ...]:
+    """Return the warnings about a null, which leaves a flag unset although `null` and `~` could be its value."""
+    flag = find_flag(name)
+    if not text or flag not in TEXT_FLAGS:
+        return ()
+    fix = "put quotes around it to use it as text, or leave the value empty"
+    if flag == "--served-model-name":
+        raise ConfigError(f"{label}: {text} means no value in YAML; {fix}")
+    return (f"{text} leaves the flag unset; {fix}",)
+
+
+def _parse(text: str, path: str) -> list[tuple[str, int, Tree]]:
+    """Return the name, line and value of each top-level entry. Raises ConfigError."""
+    try:
+        root = yaml.compose(text, yaml.SafeLoader)
+        if root is None or root.tag == f"{STANDARD_TAG}null":
+            return []
+        if not isinstance(root, yaml.MappingNode):
+            raise _NodeError(root, "expected a mapping of flag names to values, such as `max-model-len: 8192`")
+        return [(key.value, key.start_mark.line + 1, _to_tree(node)) for key, node in _items(root, normalize_key)]
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, error.position) + 1
+        raise ConfigError(f"{path}:{line}: remove the control character U+{error.character:04X}") from None
+    except yaml.MarkedYAMLError as error:  # the full message quotes the line, which may contain a key
+        problem = YAML_NAME_IN_ERROR.sub(rf"\1: {QUOTES_HINT}", error.problem or "invalid YAML")
+        raise ConfigError(f"{path}:{error.problem_mark.line + 1}: {problem}") from None
+    except RecursionError:
+        raise ConfigError(f"{path}: an alias refers to itself, or the values are nested too deeply") from None
+
+
+def _items(mapping: yaml.Node, identify: Callable[[str], str] = str) -> Iterator[tuple[yaml.Node, yaml.Node]]:
+    """Yield the key and value nodes. `identify` maps all spellings of a key to one. A key may override a merged one."""
+    if not isinstance(mapping, yaml.MappingNode):
+        raise _NodeError(mapping, "expected a mapping to merge")
+    lines: dict[str, int] = {}
+    merged = []
+    for key, node in mapping.value:
+        if key.tag == f"{STANDARD_TAG}merge":
+            merged += node.value if isinstance(node, yaml.SequenceNode) else [node]
+            continue
+        if not isinstance(_to_tree(key), Scalar):
+            raise _NodeError(key, "expected a name; put quotes around text that begins with a bracket")
+        if (name := identify(key.value)) in lines:
+            raise _NodeError(key, f"{key.value}: given twice, first in line {lines[name]}")
+        lines[name] = key.start_mark.line + 1
+        yield key, node
+    for key, node in (item for source in merged for item in _items(source, identify)):
+        if identify(key.value) not in lines:
+            lines[identify(key.value)] = key.start_mark.line + 1
+            yield key, node
+
+
+def _to_tree(node: yaml.Node) -> Tree:
+    if not node.tag.startswith(STANDARD_TAG) or "python" in node.tag:
+        raise _NodeError(node, f"found an unknown tag: {QUOTES_HINT}")
+    if isinstance(node, yaml.MappingNode):
+        return {key.value: _to_tree(value) for key, value in _items(node)}
+    if isinstance(node, yaml.SequenceNode):
+        return [_to_tree(item) for item in node.value]
+    if node.style is None and node.value.startswith(TYPOGRAPHIC_QUOTES):
+        raise _NodeError(node, TYPOGRAPHIC_QUOTES_HINT)
+    return _to_scalar(node)
+
+
+def _to_scalar(node: yaml.ScalarNode) -> Scalar:
+    text, kind, line = node.value, node.tag.removeprefix(STANDARD_TAG), node.start_mark.line + 1
+    if kind == "null":
+        return Scalar(text, None)
+    if kind == "bool":
+        value: Any = yaml.SafeLoader.bool_values.get(text.lower())
+        if value is None:
+            raise _NodeError(node, "expected true or false")
+        warning = f"{text} in line {line} is read as a boolean; write true or false, or put quotes around it"
+        return Scalar(text, value, warning="" if text.lower() in ("true", "false") else warning)
+    is_bare = node.style is None and node.end_mark.index - node.start_mark.index == len(text)  # no tag such as `!!str`
+    if kind not in ("int", "float") and not (is_bare and JSON_EXPONENT.fullmatch(text) and math.isfinite(float(text))):
+        return Scalar(text, text)
+    ambiguous = f"the value in line {line} may be text or a number; put quotes around it, or write a plain number"
+    try:
+        number = float(parse_number(text)) if kind == "float" else parse_number(text)
+    except ValueError:
+        return Scalar(text, text, error=ambiguous)
+    if LEADING_ZERO.fullmatch(text):
+        return Scalar(text, number, error=ambiguous)
+    return Scalar(text, number, warning=ambiguous if IRREGULAR_DIGIT_GROUP.search(text) else "")

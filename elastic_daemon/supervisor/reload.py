@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import structlog
+
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.reference import reloadable_settings
 from elastic_daemon.settings.resolve import VLLM_TABLE
 from elastic_daemon.settings.schema import SECRET_SETTINGS, Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.events import EventLog
+
+log = structlog.get_logger(__name__)
 
 HANGUP_WINDOW_S = 2.0
 """The longest time between the loss of a terminal and its SIGHUP, which can come in either order."""
@@ -76,6 +80,8 @@ class Reloader:
             self.events.record("reload_failed", {"reason": str(error)})
             return ()
         self.running = diff.settings
+        for warning in loaded.ambiguities:
+            log.warning("setting_ambiguous", reason=warning)
         fields = {
             "file": str(loaded.file) if loaded.file is not None else None,
             "applied": list(diff.applied),

@@ -6,9 +6,11 @@ a clear error if the unrelated PyPI package of that name shadows it.
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import sys
+from dataclasses import dataclass
 
 import structlog
 
@@ -44,8 +46,7 @@ def configure_logging(level: str | None = None) -> None:
             _add_process_fields,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.format_exc_info,
-            _make_renderer(detect_log_format()),
+            *_make_renderers(detect_log_format()),
         ],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
@@ -53,12 +54,40 @@ def configure_logging(level: str | None = None) -> None:
     )
 
 
-def _make_renderer(format_name: str) -> structlog.types.Processor:
-    if format_name == "journal":
-        return _make_journal_renderer()
+def _make_renderers(format_name: str) -> tuple[structlog.types.Processor, ...]:
     if format_name == "text":
-        return structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty() and not os.environ.get("NO_COLOR"))
-    return structlog.processors.JSONRenderer()
+        return _make_text_renderers()
+    renderer = _make_journal_renderer() if format_name == "journal" else structlog.processors.JSONRenderer()
+    return structlog.processors.format_exc_info, renderer
+
+
+@dataclass(frozen=True)
+class _Formatted:
+    """A value that the console renderer prints as it is. It would escape the backslashes of a string again."""
+
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
+
+
+def _make_text_renderers() -> tuple[structlog.types.Processor, ...]:
+    """Escape the fields before rendering, which adds the control characters of colors."""
+    from watchdog.system.terminal import escape_controls, format_traceback
+
+    def escape_value(value: object) -> object:
+        if isinstance(value, str) and not value.isprintable():
+            return _Formatted(escape_controls(json.dumps(value, ensure_ascii=False)))
+        return value if isinstance(value, str) else _Formatted(escape_controls(repr(value)))
+
+    def escape_fields(_: object, __: str, event: structlog.types.EventDict) -> structlog.types.EventDict:
+        return {name: value if name == "exc_info" else escape_value(value) for name, value in event.items()}
+
+    return (
+        escape_fields,
+        structlog.processors.ExceptionRenderer(lambda exc_info: format_traceback(exc_info[1])),
+        structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty() and not os.environ.get("NO_COLOR")),
+    )
 
 
 def _make_journal_renderer() -> structlog.types.Processor:

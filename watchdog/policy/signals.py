@@ -161,13 +161,15 @@ class _TableParser:
             raise SignalTableError(f"{path}: {error.strerror}") from error
         except TextFileError as error:
             raise SignalTableError(f"{path}:{error.line or 1}: {error}") from error
-        self._path, self._lines = path, text.splitlines()
+        self._path, self._lines = path, text.split("\n")
         self._modified = date.fromtimestamp(path.stat().st_mtime)
         return self._parse(self._normalize_keys((), content))
 
     def _parse(self, content: dict[str, Any]) -> SignalTable:
         is_override = bool(self._rules)
-        if (version := content.pop("version", None)) not in (TABLE_VERSION, str(TABLE_VERSION)):
+        if (version := content.pop("version", None)) is None:
+            self._fail((), f"add the line `version = {TABLE_VERSION}` at the top of the file, above all sections")
+        if isinstance(version, bool) or version not in (TABLE_VERSION, str(TABLE_VERSION)):
             self._fail((), f"version = {TABLE_VERSION} expected, not {version!r}", key="version")
         for section, entries in content.items():
             if section not in ("sources", "signal", *NUMBERED_SECTIONS):

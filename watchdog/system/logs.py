@@ -22,6 +22,7 @@ from enum import IntEnum
 from typing import Any
 
 from watchdog.errors import OptionError
+from watchdog.system.terminal import escape_controls
 
 SYSLOG_PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
 
@@ -90,19 +91,15 @@ def _field_name(key: str) -> str:
 
 
 def _format_message(event: str, fields: Mapping[str, Any]) -> str:
-    return _join_lines(event) + "".join(f" {name}={_format_value(value)}" for name, value in fields.items())
+    return escape_controls(event + "".join(f" {name}={_format_value(value)}" for name, value in fields.items()))
 
 
 def _format_value(value: Any) -> str:
-    return value if isinstance(value, str) and _UNQUOTED_VALUE.fullmatch(value) else _join_lines(_to_json(value))
+    return value if isinstance(value, str) and _UNQUOTED_VALUE.fullmatch(value) else _to_json(value)
 
 
 def _to_json(value: Any) -> str:
     return json.dumps(value, default=str, ensure_ascii=False, separators=(",", ":"))
-
-
-def _join_lines(text: str) -> str:
-    return " ".join(text.splitlines())
 
 
 class LogLevel(IntEnum):
@@ -153,7 +150,8 @@ def format_log_line(fmt: str, level: LogLevel, event: str, fields: Mapping[str, 
     if fmt == "journal":
         return format_journal_line(event, level_name, fields)
     if fmt == "text":
-        return f"{timestamp} [{level_name:<8}] {event:<30}" + "".join(f" {k}={v}" for k, v in fields.items())
+        pairs = "".join(f" {name}={value}" for name, value in fields.items())
+        return escape_controls(f"{timestamp} [{level_name:<8}] {event:<30}{pairs}")
     return json.dumps({**fields, "event": event, "level": level_name, "timestamp": timestamp}, default=repr)
 
 

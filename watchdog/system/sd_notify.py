@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from watchdog.system.terminal import escape_controls
+
 STATUS_INTERVAL_S = 1.0  # rate limit for a status that keeps changing
 START_EXTENSION_S = 60.0  # requested while startup makes progress, and renewed after a third of it
 PINGS_PER_PERIOD = 4  # systemd acts after a whole period without a ping, and recommends at least two per period
@@ -58,7 +60,7 @@ class NotifySocket:
         self._ready_pending = "READY" in fields
         if self._address is None or not fields:
             return False
-        lines = (f"{name}={str(value).replace(chr(10), ' ')}" for name, value in fields.items())
+        lines = (f"{name}={escape_controls(str(value))}" for name, value in fields.items())
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)
             sender.sendto("\n".join(lines).encode(), self._address)

@@ -8,6 +8,8 @@ import io
 import json
 import re
 import sys
+import traceback
+from collections.abc import Mapping
 from typing import Any, NoReturn
 
 _CONTROL_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
@@ -26,11 +28,20 @@ def escape_controls(text: str) -> str:
 
 def escape_strings(value: Any) -> Any:
     """Return a JSON value with `escape_controls` applied to all of its strings."""
-    if isinstance(value, dict):
+    if isinstance(value, Mapping):
         return {escape_strings(key): escape_strings(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [escape_strings(item) for item in value]
     return escape_controls(value) if isinstance(value, str) else value
+
+
+def format_traceback(error: BaseException) -> str:
+    """Return the traceback with each exception's message escaped, and so on one line."""
+    lines: list[str] = []
+    for part in traceback.format_exception(error):
+        is_message = not part[:1].isspace()  # frames and the members of exception groups are indented
+        lines += [part.removesuffix("\n")] if is_message else part.removesuffix("\n").split("\n")
+    return "\n".join(map(escape_controls, lines))
 
 
 def print_error(message: str) -> None:

@@ -10,18 +10,17 @@ import argparse
 import contextlib
 import json
 import math
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rich.status import Status
-from rich.text import Text
 
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint, error_message
-from elastic_daemon.cli.console import make_console
+from elastic_daemon.cli.console import escaped_text, make_console
 from elastic_daemon.errors import DaemonUnreachable, OperationUnavailable
 from elastic_daemon.settings.schema import admin_key_header
+from watchdog.system.terminal import escape_controls, print_error
 
 POLL_INTERVAL_S = 0.2
 
@@ -105,9 +104,9 @@ def _run_operation(args: argparse.Namespace, path: str, **body: Any) -> int:
         else:
             report = follow_operation(endpoint, operation_id, (args.timeout or math.inf) + ROLLBACK_GRACE_S)
     except KeyboardInterrupt:
-        print(f"elastic-daemon: operation {operation_id} continues in the background", file=sys.stderr)
+        print_error(f"elastic-daemon: operation {operation_id} continues in the background")
         raise
-    print(json.dumps(report, indent=2) if args.json else format_operation(report))
+    print(json.dumps(report, indent=2) if args.json else escape_controls(format_operation(report)))
     return 0 if report["state"] in ("done", "running") and (args.no_wait or report["ended"]) else EXIT_FAILED
 
 
@@ -155,14 +154,14 @@ def _progress_display() -> Iterator[Callable[[str], None]]:
     console = make_console(stderr=True)
     shown = ""
     if console.is_terminal:
-        with Status("", console=console) as status:
-            yield lambda line: status.update(Text(line))
+        with Status("", console=console, spinner="line" if console.options.ascii_only else "dots") as status:
+            yield lambda line: status.update(escaped_text(line))
         return
 
     def show(line: str) -> None:
         nonlocal shown
         if line != shown:
-            console.print(Text(line))
+            console.print(escaped_text(line))
         shown = line
 
     yield show
@@ -189,7 +188,7 @@ def _format_subject(report: Mapping[str, Any]) -> str:
 def _print_response(response: AdminResponse, as_json: bool, describe_body: Callable[[Mapping[str, Any]], str]) -> int:
     if response.status != 200:
         return _print_error(response, as_json)
-    print(json.dumps(response.body, indent=2) if as_json else describe_body(response.body))
+    print(json.dumps(response.body, indent=2) if as_json else escape_controls(describe_body(response.body)))
     return 0
 
 
@@ -197,5 +196,5 @@ def _print_error(response: AdminResponse, as_json: bool) -> int:
     if as_json:
         print(json.dumps(response.body, indent=2))
     hint = "; set $ELASTIC_ADMIN_KEY, or run this on the head node without --url" if response.status == 401 else ""
-    print(f"elastic-daemon: {error_message(response.body, response.status)}{hint}", file=sys.stderr)
+    print_error(f"elastic-daemon: {error_message(response.body, response.status)}{hint}")
     return EXIT_BAD_ARGUMENTS if response.status == 400 else EXIT_FAILED

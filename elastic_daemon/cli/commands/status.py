@@ -22,6 +22,7 @@ from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_aft
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint
 from elastic_daemon.cli.console import format_duration, format_recovery, make_console
 from elastic_daemon.errors import DaemonUnreachable
+from watchdog.system.terminal import escape_controls, escape_strings
 
 SERVING_STATUSES = ("ok", "degraded", "recovering")
 """Statuses in which clients are served, possibly after a short wait. Not imported from the controller (numpy)."""
@@ -74,6 +75,7 @@ def watch_status(endpoint: DaemonEndpoint, interval_s: float, *, as_json: bool) 
 
 def render_status(body: Mapping[str, Any], now: datetime) -> Group:
     """Render a `/health` response. During startup, any field but the status may be missing."""
+    body = escape_strings(body)
     if body.keys() == {"status"}:
         return Group(_render_header(body), Text("for details, set ELASTIC_API_KEY to one of the daemon's keys"))
     parts: list[Text | Table] = [_render_header(body), _render_summary(body)]
@@ -97,7 +99,7 @@ def _render_summary(body: Mapping[str, Any]) -> Text:
         losses = body["survivable_losses"]
         facts.append("too few to serve" if losses == -1 else f"survivable losses {_or_dash(losses)}")
         facts.append(f"in flight {body['in_flight']}")
-    return Text(" · ".join(facts))
+    return Text((" | " if make_console().options.ascii_only else " · ").join(facts))
 
 
 def _rank_table(ranks: list[dict[str, Any]], now: datetime) -> Table:
@@ -132,11 +134,11 @@ def format_event(event: Mapping[str, Any]) -> str:
     """Format an event as `time event field=value ...`. Values other than single words are written as JSON."""
     timestamp = datetime.fromtimestamp(event["time"], UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     fields = (f"{name}={_format_value(value)}" for name, value in event.items() if name not in ("id", "time", "event"))
-    return " ".join((timestamp, event["event"], *fields))
+    return escape_controls(" ".join((timestamp, event["event"], *fields)))
 
 
 def _format_value(value: object) -> str:
-    if isinstance(value, str) and value and not any(c.isspace() or c in "\"'=" for c in value):
+    if isinstance(value, str) and value and value.isprintable() and not any(c in " \"'=" for c in value):
         return value
     return json.dumps(value, ensure_ascii=False)
 

@@ -22,6 +22,7 @@ from elastic_daemon.cli.drill.daemon import (
     FaultInjector,
     KillTrigger,
     ProgressDisplay,
+    TemporaryDaemonError,
     attach_or_start,
     open_rank_processes,
 )
@@ -37,6 +38,7 @@ from elastic_daemon.cli.drill.report import (
     render_result,
 )
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
+from watchdog.system.terminal import print_error
 
 SETTLE_TIMEOUT_S = 30.0
 WARM_UP_TOKENS = 16
@@ -254,6 +256,10 @@ def run_drill_command(args: argparse.Namespace) -> int:
         result = asyncio.run(_run_cancellable(options))
     except asyncio.CancelledError:
         raise ElasticError("the drill was interrupted") from None
+    except TemporaryDaemonError as error:
+        for line in f"elastic-daemon: {error}".rstrip("\n").split("\n"):
+            print_error(line)
+        return error.exit_code
     if args.json:
         print(json.dumps(result.to_json(), indent=2))
     else:

@@ -28,11 +28,16 @@ from elastic_daemon.cli.drill.load import stream_client
 from elastic_daemon.cli.drill.report import KillReport, Percentiles, SchedulingDelay, StreamResult
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, StartError
 from watchdog.system import linux
+from watchdog.system.terminal import escape_controls
 
 READY_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 0.25
 LOG_TAIL_CHARS = 3000
+
+
+class TemporaryDaemonError(StartError):
+    """The temporary daemon failed. The message has several lines, because it includes the end of the log."""
 
 
 class ProgressDisplay:
@@ -52,11 +57,11 @@ class ProgressDisplay:
             self._live.stop()
 
     def phase(self, text: str) -> None:
-        self._console.print(Text(text))
+        self._console.print(Text(escape_controls(text)))
 
     def show(self, text: str) -> None:
         if self._live is not None:
-            self._live.update(Text(text, no_wrap=True, overflow="ellipsis"), refresh=True)
+            self._live.update(Text(escape_controls(text), no_wrap=True, overflow="ellipsis"), refresh=True)
 
 
 @dataclass(frozen=True)
@@ -301,8 +306,8 @@ async def start_daemon(
         daemon.url = await daemon.find_url()
         yield daemon
     except (StartError, DaemonUnreachable) as error:
-        tail = log.read_text(errors="replace")[-LOG_TAIL_CHARS:]
-        raise StartError(f"{error}; its log ends with:\n{tail}") from error
+        tail = log.read_text("utf-8", "replace")[-LOG_TAIL_CHARS:]
+        raise TemporaryDaemonError(f"{escape_controls(str(error))}; its log ends with:\n{tail}") from error
     finally:
         _terminate(process)
         await daemon.close()

@@ -12,7 +12,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from elastic_daemon.cli.console import format_recovery
+from elastic_daemon.cli.console import escaped_text, format_recovery
 from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
 
 STATUS_GONE = "gone"
@@ -297,9 +297,9 @@ def render_result(result: DrillResult) -> Group:
     comparison, streams = result.comparison, result.comparison.streams
     verdict = Text("passed", "bold green") if result.passed else Text("failed", "bold red")
     lines = [Text("drill ").append_text(verdict).append(f": {_format_kill(result.strike)}")]
-    lines += [Text(f"  {problem}", "red") for problem in result.problems]
+    lines += [escaped_text(f"  {problem}", "red") for problem in result.problems]
     if explanation := explain_token_flips(result.draws):
-        lines.append(Text(f"  {explanation}"))
+        lines.append(escaped_text(f"  {explanation}"))
     lines.append(
         Text(
             f"clients: {streams - len(comparison.lost)} of {streams} streams complete, {len(comparison.lost)} lost; "
@@ -308,10 +308,10 @@ def render_result(result: DrillResult) -> Group:
     )
     if result.rounding_nats is not None:
         lines.append(Text(f"rounding: {_format_rounding(result.rounding_nats)}"))
-    lines += [Text(f"daemon: {format_recovery(report)}") for report in result.recoveries]
+    lines += [escaped_text(f"daemon: {format_recovery(report)}") for report in result.recoveries]
     if result.strike is not None and result.strike.detection_s is not None:
         lines.append(Text(f"detection: {result.strike.detection_s * 1000:.1f} ms from SIGKILL to exclusion"))
-    lines.append(Text(f"daemon now: {_format_health(result.after)}; seed {result.seed}"))
+    lines.append(escaped_text(f"daemon now: {_format_health(result.after)}; seed {result.seed}"))
     return Group(*lines, _run_table(result))
 
 

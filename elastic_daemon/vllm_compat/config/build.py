@@ -30,6 +30,7 @@ from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.model_size.tp_sizes import valid_tp_sizes
 from elastic_daemon.placement import PlacementError, evenly_shared, slots_per_rank
 from elastic_daemon.settings.model_location import check_model_location
+from elastic_daemon.settings.early_flags import expand_config_flag
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.vllm_flags import (
@@ -414,10 +415,10 @@ def parse_vllm_flags(arguments: Sequence[str]) -> Namespace:
     parser = VLLM.make_arg_parser(FlexibleArgumentParser(prog="elastic-daemon serve"))
     parser.set_defaults(dp_sync_interval=DP_SYNC_INTERVAL)
     defaults.accept_removed_flags(parser)
-    messages = io.StringIO()
+    expanded, messages = expand_config_flag(arguments), io.StringIO()
     try:
         with redirect_stderr(messages), redirect_stdout(messages):
-            return parser.parse_args(list(arguments))
+            return parser.parse_args(list(expanded))
     except SystemExit as error:
         summary = summarize_message(messages.getvalue()) or "invalid flags"
         raise ConfigError(summary + _suggest_flag(summary, parser)) from error

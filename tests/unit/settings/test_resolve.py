@@ -29,13 +29,12 @@ from elastic_daemon.settings.resolve import (
     add_config_locations,
     from_environment,
     from_flags,
-    from_toml,
     merge_layers,
     table_to_flags,
-    toml_key_lines,
 )
 from elastic_daemon.settings.schema import BUNDLED_FLAGS, Settings
 from elastic_daemon.settings.sources import SettingsSources
+from elastic_daemon.settings.toml_file import from_toml, toml_key_lines
 from tests.support.certificates import write_self_signed
 from tests.unit.cli.command_line import run
 
@@ -272,10 +271,10 @@ def test_vllm_yaml_file_is_accepted(tmp_path):
     ("text", "pattern"),
     [
         ("port: 1\napi-key: 'abc\n", r"v.yaml:3: found unexpected end of stream$"),
-        ("- port\n", "v.yaml: expected a mapping"),
+        ("- port\n", "v.yaml:1: expected a mapping"),
         ("port: 1\napi-key:\n", "v.yaml:2: api-key: .*empty.*unprotected"),
         ("port: many\n", "v.yaml:1: port: "),
-        ("port: !!bool x\n", "v.yaml: invalid YAML"),
+        ("port: !!bool x\n", "v.yaml:1: expected true or false"),
         ("api-key: *s3cret\n", r"v.yaml:1: found undefined alias: put quotes around a value that begins with . or !$"),
         ("api-key: !s3cret\n", r"v.yaml:1: [a-z ]* tag: put quotes around a value that begins with . or !$"),
         ("api-key: !s3!cret\n", r"v.yaml:1: [a-z ]* handle: put quotes around a value that begins with . or !$"),

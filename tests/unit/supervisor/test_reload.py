@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
+import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -126,6 +127,21 @@ async def test_key_files_are_reloaded_and_not_logged(tmp_path: Path) -> None:
     assert make_auth_rules(daemon.settings).keys == ("zero", "three"), "an empty file must not open the daemon"
 
 
+async def test_decorated_key_file_keeps_the_old_keys(tmp_path: Path) -> None:
+    (keys := tmp_path / "keys").write_text("sk-old\n")
+    (path := tmp_path / "c.toml").write_text(text := f"api-key-file = '{keys}'\n")
+    daemon = Daemon(path)
+    keys.write_text("sk-new\nELASTIC_API_KEY=sk-other\n")
+    event = daemon.reload(text)
+    assert event["event"] == "reload_failed" and f"{keys}:2: " in str(event["reason"]) and "sk-" not in str(event)
+    assert make_auth_rules(daemon.settings).keys == ("sk-old",)
+    keys.write_text("sk-a,sk-b\n")
+    with structlog.testing.capture_logs() as logs:
+        assert daemon.reload(text)["event"] == "reloaded"
+    (warning,) = (entry for entry in logs if entry["event"] == "setting_ambiguous")
+    assert warning["reason"].startswith(f"{keys}:1: ") and "sk-" not in warning["reason"]
+
+
 def test_bad_key_files(tmp_path: Path) -> None:
     (two := tmp_path / "two").write_text("a\nb\n")
     with pytest.raises(ConfigError, match=r"^--admin-key-file: .*\bone\b"):
@@ -136,7 +152,7 @@ def test_bad_key_files(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"^--api-key-file: .*nowhere.*No such file"):
         SettingsSources({"api_key_file": tmp_path / "nowhere"}, {}).load()
     (tmp_path / "bad").write_text("sécret key\n")
-    with pytest.raises(ConfigError, match=r"bad: .*printable") as error:
+    with pytest.raises(ConfigError, match=r"bad:1: .*printable") as error:
         SettingsSources({"api_key_file": tmp_path / "bad"}, {}).load()
     assert "cret" not in str(error.value)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import shlex
 import sys
 from pathlib import Path
@@ -17,6 +18,8 @@ from elastic_daemon.cli.commands.serve_argv import SHORT_FLAGS, daemon_flags, pa
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag, preparse_flags
 from elastic_daemon.settings.resolve import table_to_flags, to_flag, to_vllm_key
 from elastic_daemon.settings.sources import SettingsSources
+from elastic_daemon.settings.values import JSON_LIST_FLAGS
+from elastic_daemon.settings.vllm_flag_names import ALL_FLAGS, NUMBER_FLAGS, TEXT_FLAGS
 from elastic_daemon.settings.vllm_flags import (
     ATTACHED_VALUE_FLAGS,
     BOOLEAN_FLAGS,
@@ -137,9 +140,35 @@ def test_vllm_config_file_is_read_as_vllm_reads_it(tmp_path):
         """
     )
     ours = vars(parse_vllm_flags(SettingsSources({"config": file, "model": "M"}, {}).load().settings.vllm_flags))
-    theirs = vars(parse_vllm_flags(["--model", "M", "--config", str(file)]))
-    assert ours == theirs
+    nested = vars(parse_vllm_flags(["--model", "M", "--config", str(file)]))
+    loaded_by_vllm = VLLM.make_arg_parser(FlexibleArgumentParser()).load_config_file(str(file))
+    assert ours == nested == vars(parse_vllm_flags(["--model", "M", *loaded_by_vllm]))
     assert (ours["max_model_len"], ours["eplb_config"].window_size) == (4000, 7)
+
+
+def test_nested_config_file_is_read_as_written(tmp_path):
+    (file := tmp_path / "v.yaml").write_text(
+        "served-model-name: [1.10, no]\nrevision: 0123456\nseed: 010\nmax-num-seqs: 4\nallowed-origins: ['*']\n"
+        "hf-overrides: {eps: 1e-5, name: '1.10'}\ncompilation-config.cudagraph_capture_sizes: [1, 2]\n"
+    )
+    args = parse_vllm_flags(["--max-num-seqs", "8", "--config", str(file)])
+    assert (args.served_model_name, args.revision, args.seed, args.max_num_seqs) == (["1.10", "no"], "0123456", 10, 8)
+    assert (args.allowed_origins, args.hf_overrides) == (["*"], {"eps": 1e-5, "name": "1.10"})
+    assert args.compilation_config.cudagraph_capture_sizes == [1, 2]
+
+
+def test_flag_types_match_vllm(flags: dict[str, argparse.Action]) -> None:
+    def convert(action: argparse.Action, text: str) -> Any:
+        with contextlib.suppress(Exception):
+            return (action.type or str)(text)
+
+    named = {flag: action for flag, action in flags.items() if flag.startswith("--")}
+    assert not named.keys() - ALL_FLAGS
+    for flag, action in named.items():
+        is_number = type(convert(action, "7")) in (int, float) and convert(action, "{}") is None
+        assert is_number == (flag in NUMBER_FLAGS), flag
+        assert flag not in TEXT_FLAGS or convert(action, "null") == "null", flag
+        assert flag not in JSON_LIST_FLAGS or convert(action, '["a"]') == ["a"], flag
 
 
 def test_no_vllm_flag_is_mistaken_for_a_typo(flags: dict[str, argparse.Action]) -> None:

@@ -109,7 +109,11 @@ def test_site_changes_single_fields(tmp_path: Path) -> None:
     [
         ("version = 1\n[xid]\n79 = { class = }", 3, "Invalid value"),
         ("version = 2", 1, "version = 1 expected"),
-        ("", 1, "version = 1 expected"),
+        ("version = true", 1, "version = 1 expected"),
+        ("", 1, "add the line `version = 1`"),
+        ("[xid]\n13 = { class = 'ignore' }\nversion = 1", 1, "add the line `version = 1`"),
+        ("version = 1\n[xid]\n79 = { name = 1.10 }", 3, "non-empty string"),
+        ("version = 1\n# \u2028\n[xid]\n79 = { hold_s = 1, hold-s = 2 }", 4, "given twice"),
         ("version = 1\n\n[xid]\n13 = { class = 'ignore' }\n79 = { class = 'foo' }", 5, "unknown class 'foo'"),
         ("version = 1\n[xid.79]\n# comment\nhold_s = -1", 4, "at least 0"),
         ("version = 1\n[xid]\n79 = { hold_s = true }", 3, "hold_s must be a number"),

@@ -36,7 +36,7 @@ def test_one_datagram_carries_all_fields(kind: str, tmp_path: Path) -> None:
     address = str(tmp_path / "notify") if kind == "path" else f"@elastic-{uuid.uuid4()}"
     with listener(address) as receiver:
         assert NotifySocket(address).send(READY=1, STATUS="two\nlines")
-        assert receive(receiver) == {"READY": "1", "STATUS": "two lines"}
+        assert receive(receiver) == {"READY": "1", "STATUS": r"two\nlines"}
 
 
 def test_without_a_service_manager_nothing_happens(tmp_path: Path) -> None:
