@@ -53,6 +53,7 @@ ROUTE_POLICIES: Final[Mapping[str, RoutePolicy]] = {
     "/v1/chat/completions/render": RoutePolicy("POST", enabled_by="enable_scale_out"),
     "/v1/messages/render": RoutePolicy("POST", error_format=ErrorFormat.ANTHROPIC, enabled_by="enable_scale_out"),
     "/v1/responses/render": RoutePolicy("POST", error_format=ErrorFormat.RESPONSES, enabled_by="enable_scale_out"),
+    "/inference/v1/render_fingerprint": RoutePolicy("GET", enabled_by="enable_scale_out"),  # since vLLM 0.36
 }
 """tests/contract/frontend/test_vllm_routes.py lists why each of vLLM's other routes is not served."""
 

@@ -67,6 +67,7 @@ PRELOADED_MODULES = (
     "vllm.entrypoints.openai.responses.api_router",
     "vllm.entrypoints.scale_out.derender.serving",
     "vllm.entrypoints.scale_out.factories",
+    "vllm.entrypoints.scale_out.render.fingerprint",
     "vllm.entrypoints.scale_out.render.serving",
     "vllm.entrypoints.scale_out.token_in_token_out.serving",
     "vllm.entrypoints.serve.utils.fingerprint",

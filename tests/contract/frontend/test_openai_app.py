@@ -27,6 +27,8 @@ from elastic_daemon.frontend import openai_app
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.vllm_compat import request_logging
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import has
 
 
 async def bare_handlers(_llm, state, *_):
@@ -52,6 +54,7 @@ def paths(app: FastAPI) -> set[str]:
 
 DEFAULT_ROUTES = {path for path, policy in ROUTE_POLICIES.items() if policy.enabled_by is None}
 RENDER_ROUTES = {f"/v1/{api}/render" for api in ("completions", "chat/completions", "messages", "responses")}
+RENDER_ROUTES |= {"/inference/v1/render_fingerprint"} if has(V0_36) else set()
 ALL = DEFAULT_ROUTES | openai_app.DOCS_ROUTES
 
 

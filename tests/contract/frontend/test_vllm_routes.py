@@ -20,6 +20,8 @@ from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.frontend.middleware import admission_gate
 from elastic_daemon.frontend.openai_app import DOCS_ROUTES
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import has
 
 pytestmark = pytest.mark.newer_vllm
 
@@ -87,7 +89,8 @@ def test_every_route_is_served_or_has_a_reason():
 
 
 def test_served_routes_exist_and_have_no_reason():
-    assert {(policy.method, path) for path, policy in ROUTE_POLICIES.items()} <= find_vllm_routes()
+    missing = {(policy.method, path) for path, policy in ROUTE_POLICIES.items()} - find_vllm_routes()
+    assert missing == (set() if has(V0_36) else {("GET", "/inference/v1/render_fingerprint")})
     assert not [path for path in UNSERVED_PATHS if is_served("GET", path) or is_served("POST", path)]
 
 
