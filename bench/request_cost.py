@@ -23,8 +23,8 @@ import psutil
 from rich.table import Table
 
 from bench.lib.cli import add_serve_args, log_progress, make_base_parser
-from bench.lib.deployment import cancel_tasks, get_master_pid, run_with_daemon
-from bench.lib.process_stats import descendants
+from bench.lib.deployment import cancel_tasks, find_process, get_master_pid, run_with_daemon
+from bench.lib.process_stats import PROC, descendants
 from bench.lib.report import Report, Threshold, at_most, make_table, run_benchmark
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.errors import ElasticError
@@ -90,18 +90,20 @@ CASES: Mapping[str, Case] = {
     ),
     "schema-prompts": Case(lambda size: {**_LIST, **_schema(size)}, 32),
     "bad-words-prompts": Case(lambda size: {**_LIST, "bad_words": ["a" * size]}, 500),
-    "bad-words": Case(lambda size: {"bad_words": ["a" * size + " "]}, MAX_BAD_WORDS_CHARS - 1, status=400),
+    "bad-words": Case(lambda size: {"bad_words": ["a" * size + " "]}, MAX_BAD_WORDS_CHARS - 1),
     "unknown-batch": Case(lambda size: {"messages": [MESSAGES] * CHOICES, "new": [{}] * size}, 2**14, BATCH),
     "beams-prompts": Case(
         lambda size: {"prompt": ["add"] * 400, "n": 10, "use_beam_search": True, "session_id": "s" * size}, 2**20
     ),
-    "prompt-choices": Case(lambda _: {"n": 2048, "prompt": [_TOKEN] * 2040}),
+    "prompt-choices": Case(lambda _: {"n": 2048, "prompt": [_TOKEN] * 2040, "max_tokens": 1}),
     "role-choices": Case(
         lambda size: {"n": 64, "add_generation_prompt": False, "messages": [{"role": "r" * size, "content": "add"}]},
         2**22,
         CHAT,
     ),
-    "logprobs-choices": Case(lambda _: {"n": 11, "prompt": [_TOKEN] * 600, "prompt_logprobs": 20}),
+    "values": Case(lambda size: {"vllm_xargs": {"a": [0.5] * size}}, 2_000_000),
+    "model-name": Case(lambda size: {"model": "r" * size}, 63 * 2**20, CHAT, status=404),
+    "logprobs-choices": Case(lambda _: {"n": 11, "prompt": [_TOKEN] * 310, "prompt_logprobs": 20}),
 }
 
 
@@ -111,6 +113,9 @@ class Cost:
     status: int = 0
     seconds: float = 0.0
     probe_s: float = 0.0  # the slowest /livez
+    cpu_s: float = (
+        0.0  # the most CPU time of the front end's event loop during one /livez; other load barely affects it
+    )
     gap_s: float = 0.0  # the longest pause in another client's stream
     growth_mib: float = 0.0  # the peak RSS of all processes, above that after startup
 
@@ -127,9 +132,11 @@ class CostReport(Report):
         ]
 
     def tables(self) -> list[Table | str]:
-        table = make_table("case", "body, KiB", "status", "total, s", "/livez, s", "pause, s", "RSS, +MiB")
+        table = make_table(
+            "case", "body, KiB", "status", "total, s", "/livez, s", "its CPU, s", "pause, s", "RSS, +MiB"
+        )
         for name, cost in self.costs.items():
-            times = (f"{seconds:.2f}" for seconds in (cost.seconds, cost.probe_s, cost.gap_s))
+            times = (f"{seconds:.2f}" for seconds in (cost.seconds, cost.probe_s, cost.cpu_s, cost.gap_s))
             table.add_row(name, str(cost.body_bytes >> 10), str(cost.status), *times, f"{cost.growth_mib:.0f}")
         return [table]
 
@@ -138,10 +145,15 @@ def _total_rss_mib(pids: Sequence[int]) -> float:
     return float(sum(psutil.Process(pid).memory_info().rss for pid in pids)) / 2**20
 
 
-async def _poll_livez(http: httpx.AsyncClient, cost: Cost) -> None:
+def _main_thread_cpu_s(pid: int) -> float:
+    return int((PROC / str(pid) / "schedstat").read_text().split()[0]) / 1e9
+
+
+async def _poll_livez(http: httpx.AsyncClient, frontend_pid: int, cost: Cost) -> None:
     while True:
-        sent_at = time.monotonic()
+        sent_at, cpu_s = time.monotonic(), _main_thread_cpu_s(frontend_pid)
         await http.get("/livez")
+        cost.cpu_s = max(cost.cpu_s, _main_thread_cpu_s(frontend_pid) - cpu_s)
         cost.probe_s = max(cost.probe_s, time.monotonic() - sent_at)
         await asyncio.sleep(POLL_INTERVAL_S)
 
@@ -186,14 +198,18 @@ async def _send(http: httpx.AsyncClient, path: str, body: bytes, cost: Cost, sta
 
 
 async def measure(report: CostReport, names: Sequence[str], daemon: DaemonHandle) -> None:
-    pids = descendants(get_master_pid(daemon))
+    pids, frontend_pid = descendants(get_master_pid(daemon)), find_process(daemon, "front end")
     idle_mib = _total_rss_mib(pids)
     async with httpx.AsyncClient(base_url=daemon.url, timeout=REQUEST_TIMEOUT_S, trust_env=False) as http:
         for name in names:
             case, started = CASES[name], asyncio.Event()
             body = json.dumps(case.make_body()).encode()
             cost = report.costs[name] = Cost(len(body))
-            observers = _poll_livez(http, cost), _watch_memory(pids, idle_mib, cost), _read_streams(http, cost, started)
+            observers = (
+                _poll_livez(http, frontend_pid, cost),
+                _watch_memory(pids, idle_mib, cost),
+                _read_streams(http, cost, started),
+            )
             tasks = [asyncio.create_task(work) for work in (_send(http, case.path, body, cost, started), *observers)]
             try:
                 await next(asyncio.as_completed(tasks))  # an observer finishes only by raising

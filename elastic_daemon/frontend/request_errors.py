@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from http import HTTPStatus
 from typing import Any
 
@@ -15,13 +15,15 @@ from openai.types.responses import ResponseErrorEvent
 from starlette.datastructures import State
 from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
 from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
-from vllm.entrypoints.serve.exception_handling.error_response import create_error_response
+from vllm.entrypoints.serve.exception_handling import error_response
 from vllm.exceptions import GracefulHTTPError, VLLMClientError
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.requests.availability import NotServedError
 
 log = structlog.get_logger(__name__)
+
+MAX_MESSAGE_CHARS = 4096
 
 INPUT_LOGGERS = ("vllm.entrypoints.anthropic.api_router", "vllm.renderers.")
 """These log errors from processing the input, where vLLM also raises plain ValueErrors for a client's mistakes. Once a
@@ -107,14 +109,21 @@ def _should_log(record: logging.LogRecord) -> bool:
     if isinstance(error, GracefulHTTPError):
         return error.http_status == HTTPStatus.INTERNAL_SERVER_ERROR
     if record.name.startswith(INPUT_LOGGERS) and isinstance(error, Exception):
-        return create_error_response(error).error.code == HTTPStatus.INTERNAL_SERVER_ERROR
+        return error_response.create_error_response(error).error.code == HTTPStatus.INTERNAL_SERVER_ERROR
     return not isinstance(error, VLLMClientError | TemplateError)
+
+
+def _truncating(sanitize: Callable[[str], str]) -> Callable[[str], str]:
+    """Keep both ends of a long message: it quotes a client's value, and the explanation can be on either side."""
+    half = MAX_MESSAGE_CHARS // 2
+    return lambda text: sanitize(text if len(text) <= MAX_MESSAGE_CHARS else f"{text[:half]} ... {text[-half:]}")
 
 
 def install_error_reporting(state: State) -> None:
     """Patch the route handlers in the `state` of vLLM's application."""
     patches.apply("frontend.responses_errors", state.openai_serving_responses, __class__=_ErrorReportingResponses)
     patches.apply("frontend.messages_errors", state.anthropic_serving_messages, __class__=_ErrorReportingMessages)
+    patches.wrap("frontend.short_errors", error_response, sanitize_message=_truncating)
     # On the loggers, because a user's logging configuration can put the handlers anywhere.
     for name in ("uvicorn.error", *(name for name in logging.root.manager.loggerDict if name.startswith("vllm."))):
         logging.getLogger(name).addFilter(_should_log)

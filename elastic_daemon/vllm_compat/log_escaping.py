@@ -13,6 +13,9 @@ from watchdog.system.terminal import escape_controls
 TABLE_LOGGERS = frozenset({"vllm.v1.metrics.loggers", "vllm.model_executor.model_loader.base_loader"})
 """These print tables on request, and never a client's text."""
 
+MAX_ESCAPED_CHARS = 1 << 16
+"""Text that needs escaping is cut off here, because a client could send millions of control characters."""
+
 
 def escape_log_records() -> None:
     """Escape all later records of this process and its forks, whichever loggers and handlers are configured."""
@@ -32,7 +35,7 @@ def _with_escaping(factory: Callable[..., logging.LogRecord]) -> Callable[..., l
 
 def _escape_record(record: logging.LogRecord) -> None:
     if not (message := record.getMessage()).isprintable():
-        record.msg, record.args = escape_controls(message.strip("\n")), ()
+        record.msg, record.args = escape_controls(message[:MAX_ESCAPED_CHARS].strip("\n")), ()
     error = record.exc_info[1] if record.exc_info else None
     if error is not None and not all(str(link).isprintable() for link in _iter_chain(error, set())):
         # Formatters use this text in place of their own. Formatting is slow, and a filter may yet drop the record.
@@ -50,5 +53,5 @@ def _iter_chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseExc
 
 def _escape_traceback_part(part: str) -> str:
     """Keep the lines of frames and of exception groups, which are all indented. A message becomes one line."""
-    lines = part.split("\n") if part[:1].isspace() else [part.removesuffix("\n"), ""]
-    return "\n".join(map(escape_controls, lines))
+    text = part[:MAX_ESCAPED_CHARS].removesuffix("\n")
+    return "".join(f"{escape_controls(line)}\n" for line in (text.split("\n") if text[:1].isspace() else [text]))

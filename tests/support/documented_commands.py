@@ -138,6 +138,7 @@ BENCH_SMOKE_ARGS = {
     "bench.straggler": ("--help",),
     "bench.control_plane": ("--help",),
     "bench.frontend_restart": ("--help",),
+    "bench.request_cost": ("--help",),
     "bench.supervisor_restart": ("--help",),
     "bench.tensor_parallel": ("--help",),
     "bench.long_contexts": ("--help",),

@@ -16,8 +16,8 @@ from elastic_daemon.frontend.requests.cost import CURRENT_BUDGET, wait_for_time_
 TOKEN_BYTES = 64
 """A prompt token in the rank's lists and in the detokenizer."""
 
-LOGPROB_BYTES = 2048
-"""A prompt logprob in the response, where each choice repeats it as several Python objects."""
+LOGPROB_BYTES = 4096
+"""A prompt logprob, which each choice repeats in the response. This also covers the 9 µs that it takes to serialize."""
 
 
 class BudgetedAsyncLLM(AsyncLLM):

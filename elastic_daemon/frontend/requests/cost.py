@@ -13,6 +13,8 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
+import msgspec
+
 MAX_REQUEST_ID_CHARS = 1024
 """The id is also repeated for each token: in the rank's output, and in the streamed chunk."""
 
@@ -40,7 +42,8 @@ def estimate_bytes(value: Any) -> int:
         level = []
         for item in others:
             if type(item) is str:
-                size += len(item) if item.isascii() else 4 * len(item)  # one emoji widens all characters
+                # A response escapes control characters, and in memory one emoji widens all characters.
+                size += len(msgspec.json.encode(item)) if item.isascii() else 4 * len(item)
             elif type(item) is list:
                 level += item
             elif type(item) is dict:
@@ -90,6 +93,7 @@ class RequestBudget:
         self._uncharged_prompts, self._choices, self._clock = prompts, choices, clock
         self._copied_bytes = 0
         self._slice_end: float | None = None
+        self._next_slice = asyncio.Event()
 
     def charge_prompt(self, size: int) -> str | None:
         """Count the copies of a processed prompt, whose size the body does not show. Describe any excess.
@@ -107,13 +111,22 @@ class RequestBudget:
     async def wait_for_time_slice(self) -> None:
         """Wait until the request has time left in the event loop's current iteration. Each prompt has its own task."""
         while self._slice_end is not None and self._clock() >= self._slice_end:
-            await asyncio.sleep(0)
+            await self._next_slice.wait()
         if self._slice_end is None:
             self._slice_end = self._clock() + TIME_SLICE_S
-            asyncio.get_running_loop().call_soon(self._end_slice)
+            asyncio.get_running_loop().call_soon(self._end_slice, self._slice_end)
 
-    def _end_slice(self) -> None:
+    def _end_slice(self, deadline: float) -> None:
+        """A slow step cannot be interrupted, so other clients then get as much time as it took in excess."""
+        if (excess_s := self._clock() - deadline) > TIME_SLICE_S:
+            asyncio.get_running_loop().call_later(excess_s, self._resume)
+        else:
+            self._resume()
+
+    def _resume(self) -> None:
         self._slice_end = None
+        self._next_slice.set()
+        self._next_slice.clear()
 
 
 CURRENT_BUDGET: ContextVar[RequestBudget | None] = ContextVar("request_budget", default=None)

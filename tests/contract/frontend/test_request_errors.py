@@ -11,10 +11,11 @@ from jinja2 import TemplateError
 from vllm.entrypoints.openai.chat_completion.serving import OpenAIServingChat
 from vllm.entrypoints.openai.completion.serving import OpenAIServingCompletion
 from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
+from vllm.entrypoints.serve.exception_handling.error_response import create_error_response
 from vllm.exceptions import GracefulHTTPError, QueueOverflowError, VLLMValidationError
 from vllm.v1.engine.exceptions import EngineGenerateError
 
-from elastic_daemon.frontend.request_errors import ERROR_STACK_LOGGER
+from elastic_daemon.frontend.request_errors import ERROR_STACK_LOGGER, MAX_MESSAGE_CHARS
 from tests.contract.frontend.test_openai_app import make_app
 
 pytestmark = pytest.mark.newer_vllm
@@ -61,3 +62,9 @@ async def test_streams_and_server_log_only_server_errors(records, logger, error,
     records.clear()
     logging.getLogger(logger).error("failed", exc_info=error)
     assert len(records) == is_logged
+
+
+async def test_error_quotes_only_the_ends_of_a_long_value():
+    await make_app()
+    message = create_error_response(f"start {'r' * 2**20} end").error.message
+    assert message.startswith("start") and message.endswith("end") and len(message) < 2 * MAX_MESSAGE_CHARS

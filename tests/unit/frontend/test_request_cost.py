@@ -1,6 +1,7 @@
 """Whatever vLLM copies per prompt or choice counts against one limit, and many copies do not block the event loop."""
 
 import asyncio
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -79,9 +80,10 @@ async def test_every_field_counts_per_prompt_and_choice(copies, name, value):
         {"messages": [{"role": MIB}], "n": 512},
         {"messages": [MESSAGES] * 512, "prompt": MIB},
         {"prompt": "a", "n": 64, "stop": MIB + "\U0001f600"},
+        {"prompt": "\x01" * 2**20, "n": 64},
         {"prompt": "a", "bad_words": ["a" * MAX_BAD_WORDS_CHARS, "a"]},
     ],
-    ids=["name", "sum", "prompt", "role", "ignored_prompt", "wide_text", "bad_words"],
+    ids=["name", "sum", "prompt", "role", "ignored_prompt", "wide_text", "escapes", "bad_words"],
 )
 async def test_expensive_request_gets_a_short_error(content):
     response = await post(content)
@@ -144,7 +146,7 @@ def test_later_beam_search_steps_are_free():
 
 
 @pytest.mark.parametrize(("prompts", "choices"), [(1, 60), (60, 1), (10, 6)])
-@pytest.mark.parametrize(("slices_per_copy", "per_iteration"), [(0.0, 60), (0.3, 4), (5.0, 1)])
+@pytest.mark.parametrize(("slices_per_copy", "per_iteration"), [(0.0, 60), (0.3, 4), (1.5, 1)])
 async def test_request_yields_after_each_time_slice(prompts, choices, slices_per_copy, per_iteration):
     submitted = []
     budget = RequestBudget(prompts, choices, clock=lambda: len(submitted) * slices_per_copy * TIME_SLICE_S)
@@ -161,3 +163,19 @@ async def test_request_yields_after_each_time_slice(prompts, choices, slices_per
         steps.append(len(submitted) - before)
     assert max(steps) == per_iteration
     assert sorted(submitted) == [prompt for prompt in range(prompts) for _ in range(choices)]
+
+
+async def test_slow_step_is_followed_by_a_pause(monkeypatch):
+    now, pauses = [0.0], []
+    budget = RequestBudget(2, 1, clock=lambda: now[0])
+    await budget.wait_for_time_slice()
+    now[0] = 3 + TIME_SLICE_S
+    with monkeypatch.context() as patched:
+        patched.setattr(asyncio, "get_running_loop", lambda: Mock(call_later=lambda *call: pauses.append(call)))
+        await asyncio.sleep(0)
+    ((seconds, resume),) = pauses
+    waiting = asyncio.create_task(budget.wait_for_time_slice())
+    await asyncio.sleep(0)
+    assert seconds == pytest.approx(3) and not waiting.done()
+    resume()
+    await waiting

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from elastic_daemon.vllm_compat.log_escaping import TABLE_LOGGERS, escape_log_records
+from elastic_daemon.vllm_compat.log_escaping import MAX_ESCAPED_CHARS, TABLE_LOGGERS, escape_log_records
 
 TEXT = "a\x1b[31mRED\x9b\r\nERROR forged\u2028"
 ESCAPED = r"a\u001b[31mRED\u009b\r\nERROR forged\u2028"
@@ -55,6 +55,13 @@ def test_traceback_keeps_its_frames(make_logger, link):
     lines = stream.getvalue().splitlines()
     assert all(line.isprintable() and not line.startswith("ERROR") for line in lines)
     assert sum(__file__ in line for line in lines) == 2 and "RED" in stream.getvalue()
+
+
+def test_long_text_is_cut_off(make_logger):
+    logger, stream = make_logger()
+    text = "\x1b" * 10 * MAX_ESCAPED_CHARS
+    logger.error("%s", text, exc_info=ValueError(text))
+    assert stream.getvalue().count("u001b") <= 2 * MAX_ESCAPED_CHARS
 
 
 def test_tables_keep_their_lines(make_logger):
