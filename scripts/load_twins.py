@@ -82,7 +82,7 @@ def load_one(published: Published, scratch: Path) -> int:
     )
     flags = shlex.join([command.model, *command.flags, "-dp", str(command.ranks), "-tp", str(command.shards)])
     request = make_configure_request(replace(published, gpus="8", flags=flags).settings())
-    deployment = build_deployment(request.args, request.ranks, request.survive_losses, "cuda", experimental=True)
+    deployment = build_deployment(request.arguments, request.ranks, request.survive_losses, "cuda", experimental=True)
     plan = RankPlan(0, tuple(range(request.ranks)), deployment.slots, str(scratch), shards=command.shards)
     config = build_rank_config(deployment.config, plan)
     with in_host_memory(config, request.ranks, plan.shards), set_current_vllm_config(config):
