@@ -27,7 +27,7 @@ INTRO = """
 A setting can be a flag of `elastic-daemon serve`, an environment variable, or a key in the TOML file named by
 `--config` or `ELASTIC_CONFIG`, in that order of precedence. Other flags [go to vLLM](flags.md). `elastic-daemon config`
 and `serve --print-config` show the effective settings and their sources, with keys masked. An invalid value, an unknown
-key or a likely misspelled variable is exit status 2.
+or repeated key, or a likely misspelled variable is exit status 2. Only `serve` checks the values of vLLM's flags.
 
 ```toml
 model = "./model"
@@ -39,14 +39,18 @@ max_model_len = 8192
 served_model_name = ["large", "default"]
 ```
 
+- **Values** mean what the same text means on the command line: `1.10`, `0123456` and `no` stay as written in a name or
+  revision, `010` is ten, and `true` is not a number. Inside JSON flags such as `hf_overrides`, values keep their types;
+  there YAML's `010` and `12:30` are refused. `null` or `~` leaves a vLLM flag unset, but is refused as a model name.
+  So are typographic quotes. A value that may be misread, such as `no` inside JSON, logs `setting_ambiguous`.
 - **TOML** keys may use dashes and capitals, and the file may be UTF-8 or UTF-16. Under `[vllm]`, `true` becomes the
   bare flag, `false` its `no-` form, an array several values, and a table JSON. The command line takes precedence. A
   model among vLLM's flags is used if `MODEL` is not given.
 - **vLLM's YAML file** (`.yaml` or `.yml`) works instead of TOML. Keys that match a setting below are settings, and all
-  others go to vLLM; `off`, dates and numeric keys are read literally. [Multi-node](hosts.md) flags such as `headless`
-  apply there, under `[vllm]` and in `engine_flags`. Changing them needs a stop and start, even if the command line
-  overrides them. To use both files, set `config="FILE.yaml"` under `[vllm]`: the YAML file then goes only to vLLM, has
-  the lowest precedence, and cannot configure multi-node.
+  others go to vLLM. [Multi-node](hosts.md) flags such as `headless` apply there, under `[vllm]` and in `engine_flags`.
+  Changing them needs a stop and start, even if the command line overrides them. To use both files, set
+  `config="FILE.yaml"` under `[vllm]`: the YAML file then holds only vLLM's flags, has the lowest precedence, and cannot
+  configure multi-node.
 - **An empty variable** counts as unset, except for keys and TLS, where it is an error. `ELASTIC_API_KEY` is
   comma-separated; other lists are split like a command line.
 - **Durations** are in seconds, and `inf` (shown as 10⁹) means no limit. `hold_timeout` also limits how long a new
