@@ -32,9 +32,8 @@ from elastic_daemon.rank.distributed.nccl_lifecycle import (
     NcclAbort,
     PendingCommunicator,
     connect_interruptible,
-    get_free_gpu_bytes,
-    wait_for_gpu_memory,
 )
+from elastic_daemon.rank.distributed.nccl_memory import get_free_gpu_bytes, wait_for_gpu_memory
 from elastic_daemon.rank.distributed.store_client import borrow_connection
 from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage
 from elastic_daemon.rank.heartbeat.stream_counters import CollectiveCounter

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from elastic_daemon.rank.distributed import nccl_lifecycle
+from elastic_daemon.rank.distributed import nccl_memory
 
 pytestmark = pytest.mark.contract
 
@@ -28,9 +28,9 @@ def test_cache_is_emptied_only_as_last_resort(monkeypatch, group_size, free_gib,
             free[0] += 2 * (abort == "frees enough")
 
     free, running, calls = [free_gib], [SimpleNamespace(wait=wait)] if abort else [], []
-    monkeypatch.setattr(nccl_lifecycle, "ABORT_WAIT_TIMEOUT_S", 0.05 if abort == "hangs" else 60)
-    monkeypatch.setattr(nccl_lifecycle.NcclAbort, "in_progress", lambda: list(running))
-    monkeypatch.setattr(nccl_lifecycle, "get_free_gpu_bytes", lambda _: free[0] << 30)
+    monkeypatch.setattr(nccl_memory, "ABORT_WAIT_TIMEOUT_S", 0.05 if abort == "hangs" else 60)
+    monkeypatch.setattr(nccl_memory.NcclAbort, "in_progress", lambda: list(running))
+    monkeypatch.setattr(nccl_memory, "get_free_gpu_bytes", lambda _: free[0] << 30)
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.append(True))
-    nccl_lifecycle.wait_for_gpu_memory(None, group_size, bool)
+    nccl_memory.wait_for_gpu_memory(None, group_size, bool)
     assert bool(calls) == emptied
