@@ -29,6 +29,7 @@ INPUT_LOGGERS = ("vllm.entrypoints.anthropic.api_router", "vllm.renderers.")
 """These log errors from processing the input, where vLLM also raises plain ValueErrors for a client's mistakes. Once a
 stream has started, such an error is a bug."""
 
+RESPONSES_LOGGER = "vllm.entrypoints.openai.responses.serving"
 ERROR_STACK_LOGGER = "vllm.entrypoints.serve.exception_handling."
 """Logs only with `--log-error-stack`, which requests the tracebacks of client errors too."""
 
@@ -105,7 +106,7 @@ def _should_log(record: logging.LogRecord) -> bool:
     if str(error).startswith(NotServedError.MESSAGE_PREFIX):
         return False
     if isinstance(error, asyncio.CancelledError):
-        return record.name != OpenAIServingResponses.__module__  # a client cancelled its background response
+        return record.name != RESPONSES_LOGGER  # a client cancelled its background response
     if isinstance(error, GracefulHTTPError):
         return error.http_status == HTTPStatus.INTERNAL_SERVER_ERROR
     if record.name.startswith(INPUT_LOGGERS) and isinstance(error, Exception):

@@ -46,7 +46,7 @@ SERVER = (
     ),
     ReliedOn(f"{_SERVE}.serve.exception_handling.register.init_exception_handler", "error bodies", ("app",)),
     ReliedOn(f"{_SERVE}.serve.exception_handling.error_response.create_error_response", "whose fault an error is"),
-    ReliedOn(f"{_SERVE}.serve.exception_handling.error_response.sanitize_message", "wrapped: truncates", ("message",)),
+    ReliedOn(f"{_SERVE}.serve.exception_handling.error_response.sanitize_message", "wrapped: truncates"),
     ReliedOn("vllm.v1.engine.async_llm.AsyncLLM.generate", "overridden: counts the copies of a prompt"),
     ReliedOn("vllm.v1.engine.async_llm.AsyncLLM.add_request", "overridden: yields between prompts"),
     ReliedOn("vllm.multimodal.inputs.MultiModalFieldElem", "the size of a processed image"),
