@@ -125,7 +125,7 @@ class FakeFrontend(Frontend):
         super().__init__(cast(Deployment, None), cast(ForkFrontend, None))
         api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
         api._llm, api._gates = state.llm, Mock(rejection_reason=lambda: None)
-        api._drain_gate = Mock(close_reason=None)
+        api._drain_gate, api._server = Mock(close_reason=None), Mock(should_exit=False)
         self._client, self._api, self._writer = state.client, api, writer
 
     async def apply_membership(self, epoch: int, incarnation: int, draining: list[int]) -> None:
