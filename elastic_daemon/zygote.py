@@ -72,6 +72,7 @@ from elastic_daemon.wire.zygote_messages import (
     ZygoteError,
 )
 from watchdog.system.linux import die_with_parent
+from watchdog.system.terminal import print_error
 
 log = structlog.get_logger(__name__)
 
@@ -361,7 +362,7 @@ class Zygote:
             body()
             code = 0
         except ElasticError as error:
-            print(f"elastic-daemon {request.title}: {error}", file=sys.stderr, flush=True)
+            print_error(f"elastic-daemon {request.title}: {error}")
             code = error.exit_code
         except SystemExit as error:
             code = error.code if isinstance(error.code, int) else 1
