@@ -92,7 +92,7 @@ async def run_trial(report: LongContextReport, daemon: DaemonHandle, context: in
     samplings = [Sampling("long", {"prompt": [*prefix, 300 + index]}) for index in range(streams)]
     arrivals: list[list[float]] = [[] for _ in samplings]
     clock, feed = asyncio.get_running_loop().time, EventFeed(daemon)
-    await run_streams(daemon.url, [""] * RANKS, 1, samplings=samplings[:RANKS])  # cache the prefix on each rank
+    await run_streams(daemon.url, [""] * streams, 1, samplings=samplings)  # cache the prefix on each rank
     streaming = asyncio.create_task(
         run_streams(daemon.url, [""] * streams, TOKENS, lambda i, _: arrivals[i].append(clock()), samplings=samplings)
     )

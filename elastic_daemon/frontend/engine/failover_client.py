@@ -17,6 +17,7 @@ from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreReques
 from vllm.v1.metrics.stats import SchedulerStats
 
 from elastic_daemon.frontend.engine.base_client import decode_ready_response
+from elastic_daemon.frontend.engine.request_prefix import make_prefix_keys
 from elastic_daemon.frontend.engine.zmq_client import ZmqEngineClient
 from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.requests.availability import describe_send_failure
@@ -254,15 +255,16 @@ class ElasticClient(ZmqEngineClient):
             return await self._free_remote_blocks(request)
         if self._remote_prefill is not None:
             self._remote_prefill.validate(request)
+        prefix = make_prefix_keys(request) if self.vllm_config.cache_config.enable_prefix_caching else None
         await self._queue_until_serving(request.request_id)
         prompt_len = length_from_prompt_token_ids_or_embeds(request.prompt_token_ids, request.prompt_embeds)
         lora_id = 0 if request.lora_request is None else request.lora_request.lora_int_id
         owner = self._requested_owner(request)
         pinned = owner is not None or has_remote_blocks(request.sampling_params)
         if owner is None:
-            owner = self.ledger.loads.pick_least_loaded(self._membership.target_ranks, prompt_len, lora_id=lora_id)
+            owner = self.ledger.loads.route(self._membership.target_ranks, prompt_len, False, lora_id, prefix)
         priority = request.priority if self.vllm_config.scheduler_config.policy == "priority" else 0
-        self.ledger.admit(request.request_id, request, owner, prompt_len, pinned, priority, lora_id)
+        self.ledger.admit(request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix)
         self._trace_attempt(request.request_id, request, owner, 0)
         await self._submit_attempt(request.request_id, request, owner)
 
@@ -326,6 +328,8 @@ class ElasticClient(ZmqEngineClient):
         if (stats := outputs.scheduler_stats) is not None:
             load = self.ledger.loads[incarnation]
             load.running, load.kv_cache_usage = _count_running(stats), stats.kv_cache_usage
+            if stats.prefix_cache_stats.reset:
+                self.ledger.on_prefix_cache_reset(incarnation)
         now = time.monotonic()  # vLLM gets all times on this clock: nodes have their own, and requests move
         delivered = self._deliver_outputs(outputs.outputs, incarnation, now, now - outputs.timestamp)
         self._retry_orphans()
@@ -396,8 +400,9 @@ def _parse_capacity(ready_response: str, config: VllmConfig) -> RankCapacity | N
         return None
     ready = decode_ready_response(ready_response)
     max_seqs = config.scheduler_config.max_num_active_seqs or ready["max_num_seqs"]
+    offloads = config.kv_transfer_config is not None and not uses_remote_kv(config.kv_transfer_config)
     return RankCapacity(
-        max_seqs, ready["max_num_batched_tokens"], ready.get("kv_cache_size_tokens"), ready["max_loras"]
+        max_seqs, ready["max_num_batched_tokens"], ready.get("kv_cache_size_tokens"), ready["max_loras"], offloads
     )
 
 

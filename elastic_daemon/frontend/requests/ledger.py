@@ -23,6 +23,7 @@ from itertools import count, islice
 from operator import attrgetter
 from typing import Generic, TypeVar
 
+from elastic_daemon.frontend.requests.prefix_index import PrefixIndex, PrefixKeys, match_prefix
 from elastic_daemon.frontend.requests.routing import RankLoads
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 
@@ -72,6 +73,9 @@ class LedgerEntry(Generic[R]):
     lora_id: int = 0  # 0 without an adapter
     admission_index: int = 0
     queue_key: tuple[int, ...] = ()  # the position in the owner's queue; empty once presumed scheduled
+    prefix: PrefixKeys | None = None  # None without prefix caching
+    num_cached_tokens: int = 0  # expected in the owner's prefix cache at the start of this attempt
+    added_keys: Sequence[int] = ()  # the keys that this attempt added to the owner's prefix index
 
     @property
     def num_tokens(self) -> int:
@@ -140,6 +144,7 @@ class Ledger(Generic[R]):
         pinned: bool = False,
         priority: int = 0,
         lora_id: int = 0,
+        prefix: PrefixKeys | None = None,
     ) -> None:
         """Add a request. Raise ValueError if its id is already in flight."""
         if request_id in self._entries or request_id in self.attempts:
@@ -148,6 +153,8 @@ class Ledger(Generic[R]):
             request_id, request, None, request_id, num_prompt_tokens, pinned=pinned, priority=priority, lora_id=lora_id
         )
         entry.admission_index = next(self._admission_counter)
+        if prefix is not None:
+            entry.prefix, prefix.output = prefix, entry.output_token_ids
         self.mark_scheduled(owner)
         self._assign(entry, owner)
         if self.loads[owner].waiting:
@@ -156,13 +163,35 @@ class Ledger(Generic[R]):
     def _assign(self, entry: LedgerEntry[R], owner: int) -> None:
         entry.owner, entry.num_prefill_tokens = owner, entry.num_tokens
         self.attempts[entry.attempt_id] = entry
+        if entry.prefix is not None:  # index the prompt at once: the rank will have it before it runs a later request
+            load = self.loads[owner]
+            entry.num_cached_tokens = match_prefix(entry.prefix, {owner: load.prefixes}).tokens
+            entry.added_keys = load.cache_prefix(entry.prefix)
         self._update_load(entry, owner, 1)
 
     def _unassign(self, entry: LedgerEntry[R]) -> None:
         assert entry.owner is not None
         del self.attempts[entry.attempt_id]
+        if entry.prefix is not None:
+            load = self.loads[entry.owner]
+            if not entry.num_prefill_tokens:  # the output is part of the next turn's prompt
+                load.cache_prefix(entry.prefix)
+            elif entry.queue_key:  # it never ran here
+                load.prefixes.discard(entry.added_keys)
         self._update_load(entry, entry.owner, -1)
         self._dequeue(entry, entry.owner)
+
+    def on_prefix_cache_reset(self, incarnation: int) -> None:
+        """Forget a rank's cached prefixes, except those of its current requests, which it computes afterwards."""
+        load = self.loads[incarnation]
+        load.prefixes = PrefixIndex()
+        for entry in self._entries.values():
+            if entry.owner == incarnation and entry.prefix is not None:
+                entry.added_keys = load.cache_prefix(entry.prefix)
+
+    def route(self, entry: LedgerEntry[R], targets: Sequence[int]) -> int:
+        """Return the best of `targets` for a request that moves."""
+        return self.loads.route(targets, entry.num_tokens, bool(entry.output_token_ids), entry.lora_id, entry.prefix)
 
     def _update_load(self, entry: LedgerEntry[R], owner: int, sign: int) -> None:
         load, backlog = self.loads[owner], entry.num_prefill_tokens
@@ -174,6 +203,8 @@ class Ledger(Generic[R]):
     def _update_backlog(self, entry: LedgerEntry[R], owner: int, sign: int) -> None:
         load = self.loads[owner]
         load.prefill_backlog += sign * entry.num_prefill_tokens
+        if entry.num_prefill_tokens:
+            load.cached_backlog += sign * entry.num_cached_tokens
         if entry.num_prefill_tokens and entry.num_resumed_tokens:
             load.resumed_prefills += sign
             load.resumed_tokens += sign * entry.num_prefill_tokens
@@ -327,7 +358,7 @@ class Ledger(Generic[R]):
         return len(self._entries) > len(self.attempts)
 
     def assign_orphans(self, targets: Sequence[int]) -> list[str]:
-        """Assign orphans to the least loaded `targets`, and return the assigned ids in sending order.
+        """Assign orphans to the best `targets`, and return the assigned ids in sending order.
 
         Resumed requests are placed first, longest first, so that short ones even out the load. They are sent shortest
         first, which minimizes the wait for most clients. A suspect stays an orphan while other suspects occupy the
@@ -348,8 +379,7 @@ class Ledger(Generic[R]):
                 [rank for rank in targets if suspects_by_owner[rank] < max_suspects] if entry.crashes else targets
             )
             if eligible:
-                resumed = bool(entry.output_token_ids)
-                owner = self.loads.pick_least_loaded(eligible, entry.num_tokens, resumed, entry.lora_id)
+                owner = self.route(entry, eligible)
                 suspects_by_owner[owner] += entry.crashes > 0
                 self.start_attempt(entry.request_id, owner)
         orphans.sort(key=lambda entry: entry.num_tokens if entry.output_token_ids else math.inf)

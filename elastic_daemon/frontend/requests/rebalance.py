@@ -116,7 +116,7 @@ def _move_to_free_ranks(
         if eligible:
             assert entry.owner is not None
             yield RequestMove(entry.request_id, entry.attempt_id, entry.owner)
-            ledger.move(entry, owner := loads.pick_least_loaded(eligible, tokens))
+            ledger.move(entry, owner := ledger.route(entry, eligible))
             if entry.crashes:
                 with_suspects.add(owner)
             free[owner] = loads[owner].free_tokens

@@ -1,18 +1,35 @@
-"""Chooses the rank for a request, from an estimate of each rank's load.
+"""Chooses the rank for a request, from estimates of each rank's load and prefix cache.
 
 Ranks step together, so all clients wait for the rank with the most prefill work, and a request on a full rank waits
 even if another has capacity. With short prompts and spare capacity, only the number of requests matters.
+
+A cached prefix saves prefill for the whole group, so it outweighs some load. Its weight falls quickly on an overloaded
+rank, and when the prefix gets more requests than its ranks' share, as a system prompt does: copying it then pays off.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+
+from elastic_daemon.frontend.requests.prefix_index import MIN_STEP, PrefixIndex, PrefixKeys, PrefixMatch, match_prefix
 
 KV_CACHE_HIGH_WATERMARK = 0.9
 """The KV cache usage above which running requests need the rest to grow."""
+
+CACHED_TOKENS_PER_REQUEST = 32
+"""This many cached tokens outweigh one more request on a rank."""
+
+BACKLOG_PER_CACHED_TOKEN = 4
+"""A cached token outweighs this many tokens of prefill backlog: waiting delays one request, but prefill delays all."""
+
+COPIED_TOKENS_PER_REQUEST = 2048
+"""A popular prefix is copied to further ranks at this rate while the load is even."""
+
+MAX_TRACKED_PREFIXES = 4096
+"""Demand is measured for this many of the most recently matched prefixes."""
 
 
 @dataclass(frozen=True)
@@ -23,6 +40,7 @@ class RankCapacity:
     max_num_batched_tokens: int
     kv_cache_tokens: int | None = None
     max_loras: int = 0
+    offloads_kv_cache: bool = False  # evicted blocks remain available to this rank
 
 
 @dataclass(slots=True)
@@ -32,7 +50,8 @@ class RankLoad:
     capacity: RankCapacity | None = None
     requests: int = 0
     prefill_backlog: int = 0
-    """The tokens of requests that have no token from this rank yet, ignoring prefix cache hits."""
+    """The tokens of requests that have no token from this rank yet, including prefix cache hits."""
+    cached_backlog: int = 0  # the expected hits among them, which need KV cache but no prefill
     new_prefills: int = 0
     resumed_prefills: int = 0  # requests in the backlog that began on another rank
     resumed_tokens: int = 0  # their part of the backlog
@@ -46,6 +65,14 @@ class RankLoad:
     blocked_requests: int = 0
     blocked_backlog: int = 0
     next_evicted_lora: int = 0  # if all LoRA slots are taken, the loaded adapter with the fewest requests
+    prefixes: PrefixIndex = field(default_factory=PrefixIndex, compare=False)
+    last_routed: int = field(default=0, compare=False)  # the sequence number of its last request with a prefix
+
+    def cache_prefix(self, prefix: PrefixKeys) -> list[int]:
+        """Record that the rank caches a request's tokens, and return the keys that are new."""
+        if self.capacity is None or self.capacity.offloads_kv_cache:
+            return self.prefixes.add(prefix, None)
+        return self.prefixes.add(prefix, self.capacity.kv_cache_tokens)
 
     def update_lora_counts(self, lora_id: int, requests: int, decoding: int, backlog: int) -> None:
         """Add to an adapter's counts. An adapter keeps its slot until its last running request finishes."""
@@ -79,22 +106,32 @@ class RankLoad:
         must_yield = self.blocked_loras and lora_id == self.next_evicted_lora and not resumed
         return position + 2 * max_seqs if must_yield else 0  # worse than waiting elsewhere, even behind another adapter
 
-    def routing_cost(self, tokens: int, resumed: bool = False, lora_id: int = 0) -> tuple[float, ...]:
+    def routing_cost(
+        self, tokens: int, resumed: bool = False, lora_id: int = 0, cached: int = 0, saved: int = 0
+    ) -> tuple[float, ...]:
         """Return (queue position, KV cache shortfall, prefill steps ahead, requests), where lower is better.
 
-        A `resumed` request overtakes all waiting requests except other resumed ones.
+        A `resumed` request overtakes all waiting requests except other resumed ones. The rank has `cached` tokens
+        more than others, whose discounted value is `saved`. They offset some load, but never the lack of a batch slot,
+        a LoRA slot or KV cache.
         """
         capacity, requests = self.capacity, self.requests - self.blocked_requests
+        credit = saved // CACHED_TOKENS_PER_REQUEST
         if capacity is None:
-            return 0, 0, 0, requests
-        position = max(requests + 1 - capacity.max_num_seqs, 0)
+            return 0, 0, 0, requests - credit
+        position = requests + 1 - capacity.max_num_seqs if requests >= capacity.max_num_seqs else 0
+        if position and credit:
+            position = max(position - min(credit, capacity.max_num_seqs), 1)
         if resumed:
             position = min(position, self.resumed_prefills + 1)
         if lora_id:  # count the KV cache queue too, or it could grow forever on the only rank with this adapter
             position = max(position, self.lora_penalty(lora_id, resumed), 0 if resumed else self.unscheduled)
         demand = self._kv_cache_demand(resumed) + tokens / capacity.kv_cache_tokens if capacity.kv_cache_tokens else 0.0
-        steps = (self.prefill_backlog - self.blocked_backlog) // capacity.max_num_batched_tokens
-        return position, max(demand - KV_CACHE_HIGH_WATERMARK, 0), steps, requests
+        shortfall = demand - KV_CACHE_HIGH_WATERMARK if demand > KV_CACHE_HIGH_WATERMARK else 0
+        backlog = self.prefill_backlog - self.blocked_backlog - self.cached_backlog
+        if cached:  # another rank would need as long to compute them, however popular they are
+            backlog -= max(cached, saved * BACKLOG_PER_CACHED_TOKEN)
+        return position, shortfall, backlog // capacity.max_num_batched_tokens if backlog > 0 else 0, requests - credit
 
     @property
     def free_tokens(self) -> float:
@@ -139,14 +176,88 @@ class RankLoad:
         return demand
 
 
+class PrefixDemand:
+    """Measures how far the requests for a prefix exceed the share of the ranks that cache it, with a leaky bucket.
+
+    A prefix is identified by the key of a request's longest match. A conversation has no excess, because each turn
+    matches more than the previous one. Its turns do not drain the buckets either, or they would hide a system prompt.
+    """
+
+    def __init__(self) -> None:
+        self._buckets: OrderedDict[int | None, tuple[float, int]] = OrderedDict()  # (level, `_clock` at that level)
+        self._clock = 0
+
+    def excess(self, key: int | None, share: float) -> float:
+        level, clock = self._buckets.get(key, (0.0, 0))
+        return max(level - share * (self._clock - clock + 1), min(level, 0))
+
+    def record(self, key: int | None, excess: float, copied_tokens: float) -> None:
+        """Count a request. A copy to another rank lowers the level, even below 0, so long prefixes spread slowly."""
+        self._clock += self._buckets.pop(key, None) is not None
+        self._buckets[key] = excess + 1 - copied_tokens / COPIED_TOKENS_PER_REQUEST, self._clock
+        if len(self._buckets) > MAX_TRACKED_PREFIXES:
+            self._buckets.popitem(last=False)
+
+
 class RankLoads(defaultdict[int, RankLoad]):
     """The load of each rank, by incarnation."""
 
     def __init__(self) -> None:
         super().__init__(RankLoad)
+        self._num_routed = 0
+        self._demand = PrefixDemand()
+
+    def route(
+        self, incarnations: Sequence[int], tokens: int, resumed: bool, lora_id: int, prefix: PrefixKeys | None
+    ) -> int:
+        """Return the best incarnation for a new or moving request, and count the request towards its prefix."""
+        if prefix is None or len(prefix) < MIN_STEP:
+            return self.pick_least_loaded(incarnations, tokens, resumed, lora_id)
+        match = match_prefix(prefix, {incarnation: self[incarnation].prefixes for incarnation in incarnations})
+        holders = match.ranks_by_tokens[match.tokens]
+        excess = self._demand.excess(match.key, len(holders) / len(incarnations))
+        owner = pick_rank(self, match, max(excess, 0), tokens, resumed, lora_id)
+        copied_tokens = 0.0
+        if owner not in holders:  # a copy that relieves busy ranks must not delay the next one
+            imbalance = min([self[holder].requests for holder in holders]) - self[owner].requests
+            copied_tokens = match.tokens / max(imbalance, 1)
+        self._demand.record(match.key, excess, copied_tokens)
+        self._num_routed += 1
+        self[owner].last_routed = self._num_routed
+        return owner
 
     def pick_least_loaded(
         self, incarnations: Sequence[int], tokens: int = 0, resumed: bool = False, lora_id: int = 0
     ) -> int:
         """Return the best incarnation for a request of `tokens` tokens. Ties go to the first one."""
         return min(incarnations, key=lambda incarnation: self[incarnation].routing_cost(tokens, resumed, lora_id))
+
+
+def pick_rank(
+    loads: Mapping[int, RankLoad], match: PrefixMatch, excess_demand: float, tokens: int, resumed: bool, lora_id: int
+) -> int:
+    """Return the best of the ranks in `match`, by load and cached tokens.
+
+    Ties go to the rank that has waited longest for a request, so that conversations use the caches of all ranks.
+    """
+
+    def least_loaded(ranks: Sequence[int]) -> int:
+        """The rank with the fewest requests is the best unless it lacks capacity, so the others are rarely costed."""
+        _, _, first = min([((load := loads[r]).requests - load.blocked_requests, load.last_routed, r) for r in ranks])
+        if not any(loads[first].routing_cost(tokens, resumed, lora_id)[:-1]):
+            return first
+        return min([((load := loads[r]).routing_cost(tokens, resumed, lora_id), load.last_routed, r) for r in ranks])[2]
+
+    finalists = {least_loaded(ranks): cached for cached, ranks in match.ranks_by_tokens.items()}
+    if len(finalists) == 1:
+        return next(iter(finalists))
+    mean = sum([load.requests for load in loads.values()]) / len(loads)
+    max_requests = mean + 2 * math.sqrt(mean) + 1  # random arrivals rarely exceed this
+    common = min(finalists.values())
+
+    def cost(rank: int) -> tuple[tuple[float, ...], int]:
+        load, cached = loads[rank], finalists[rank] - common
+        discount = (1 + excess_demand + max(load.requests - max_requests, 0)) ** 3
+        return load.routing_cost(tokens, resumed, lora_id, cached, int(cached / discount)), load.last_routed
+
+    return min(finalists, key=cost)

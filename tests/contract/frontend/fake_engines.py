@@ -46,7 +46,10 @@ class FakeEngine:
         await self._input.send(b"ready")
 
     async def report_usage(self, usage: float) -> None:
-        await self._send_step(scheduler_stats=SchedulerStats(kv_cache_usage=usage))
+        await self.report_stats(SchedulerStats(kv_cache_usage=usage))
+
+    async def report_stats(self, stats: SchedulerStats) -> None:
+        await self._send_step(scheduler_stats=stats)
 
     async def next(self) -> tuple[EngineCoreRequestType, Any]:
         kind, *frames = await asyncio.wait_for(self._input.recv_multipart(copy=False), TIMEOUT_S)

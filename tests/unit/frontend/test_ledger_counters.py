@@ -8,6 +8,7 @@ from operator import attrgetter
 import pytest
 
 from elastic_daemon.frontend.requests.ledger import Ledger
+from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
 from elastic_daemon.frontend.requests.rebalance import migrate_from_draining, rebalance_waiting
 from elastic_daemon.frontend.requests.routing import RankCapacity
 
@@ -40,11 +41,10 @@ class Schedule:
 
     def admit(self):
         prompt, adapter = self.pick((0, 1, 10, 150)), self.random.randrange(5) if self.capacity.max_loras else 0
-        owner = self.pick(
-            (self.pick(self.live), self.ledger.loads.pick_least_loaded(self.live, prompt, lora_id=adapter))
-        )
+        prefix = PrefixKeys([self.random.randrange(3)] * prompt)
+        owner = self.pick((self.pick(self.live), self.ledger.loads.route(self.live, prompt, False, adapter, prefix)))
         pinned, priority = self.random.random() < 0.1, self.pick((0, 0, -1, 3))
-        self.ledger.admit(f"r{next(self.numbers)}", None, owner, prompt, pinned, priority, adapter)
+        self.ledger.admit(f"r{next(self.numbers)}", None, owner, prompt, pinned, priority, adapter, prefix)
 
     def deliver(self):
         if self.ledger.attempts:
@@ -98,6 +98,8 @@ def check(ledger, rank):
         (blocked, (load.blocked_requests, load.blocked_backlog)),
     ):
         assert counted == (len(entries), sum(entry.num_prefill_tokens for entry in entries))
+    assert load.cached_backlog == sum(entry.num_cached_tokens for entry in prefilling) <= load.prefill_backlog
+    assert load.prefixes.num_tokens == sum(load.prefixes.keys.values())
     assert load.new_prefills == len(prefilling) - len(resumed)
     assert load.requests_by_lora == Counter(entry.lora_id for entry in owned if entry.lora_id)
     assert load.decoding_by_lora == Counter(
