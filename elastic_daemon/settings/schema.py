@@ -153,7 +153,7 @@ class Settings(BaseModel):
     host: str = Field("127.0.0.1", description="address to listen on")
     port: int = Field(8000, ge=0, le=65535, description="port to listen on; 0 picks a free one")
     more_ports: tuple[int, ...] = Field((), description="additional ports to listen on, comma-separated")
-    ignore_rank_header: bool = _reloadable(False, description="route by load only and ignore X-data-parallel-rank")
+    ignore_rank_header: bool = _reloadable(False, description="ignore X-data-parallel-rank when routing")
     runtime_dir: Path = Field(
         default_factory=default_runtime_dir, description="directory for sockets and scratch files"
     )

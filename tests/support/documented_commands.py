@@ -142,6 +142,7 @@ BENCH_SMOKE_ARGS = {
     "bench.supervisor_restart": ("--help",),
     "bench.tensor_parallel": ("--help",),
     "bench.long_contexts": ("--help",),
+    "bench.routing": ("--help",),
     "bench.gpu.aborts": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # writes gigabytes
