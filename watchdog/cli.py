@@ -63,7 +63,7 @@ POLICY_HELP = {
 
 
 def make_parser() -> argparse.ArgumentParser:
-    parser = EscapingArgumentParser(
+    parser: argparse.ArgumentParser = EscapingArgumentParser(
         prog="elastic-watchdog", description="Monitor GPUs and ranks, and report failures to the daemon."
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")

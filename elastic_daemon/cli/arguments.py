@@ -171,7 +171,7 @@ METAVARS = {
 
 def make_parser() -> argparse.ArgumentParser:
     """Build the parser of `elastic-daemon`."""
-    parser = EscapingArgumentParser(
+    parser: argparse.ArgumentParser = EscapingArgumentParser(
         prog="elastic-daemon", description="Keeps large Mixture-of-Experts models serving when GPUs fail."
     )
     parser.add_argument("--version", action="version", version=__version__)

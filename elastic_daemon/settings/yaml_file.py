@@ -23,6 +23,13 @@ YAML_NAME_IN_ERROR = re.compile(r"\b(alias|tag|handle) ['\"].*")
 
 QUOTES_HINT = "put quotes around a value that begins with * or !"
 
+SYNTAX_HINTS = {
+    r"```": "remove the Markdown code fence",
+    r" *\t": "indent with spaces, not tabs",
+    r" *([\w.-]+:|-)?[\u00a0\u202f]": "replace the no-break space with a plain space",
+    r"[\w.-]+(:\S| *=)": "YAML uses `name: value`, with a space",
+}
+
 STANDARD_TAG = "tag:yaml.org,2002:"
 JSON_EXPONENT = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?[eE][-+]?\d+")
 """A number in JSON and YAML 1.2, but mostly a string in YAML 1.1."""
@@ -87,10 +94,20 @@ def _parse(text: str, path: str) -> list[tuple[str, int, Tree]]:
         line = text.count("\n", 0, error.position) + 1
         raise ConfigError(f"{path}:{line}: remove the control character U+{error.character:04X}") from None
     except yaml.MarkedYAMLError as error:  # the full message quotes the line, which may contain a key
-        problem = YAML_NAME_IN_ERROR.sub(rf"\1: {QUOTES_HINT}", error.problem or "invalid YAML")
-        raise ConfigError(f"{path}:{error.problem_mark.line + 1}: {problem}") from None
+        line, problem = _explain_error(error, text)
+        raise ConfigError(f"{path}:{line}: {problem}") from None
     except RecursionError:
         raise ConfigError(f"{path}: an alias refers to itself, or the values are nested too deeply") from None
+
+
+def _explain_error(error: yaml.MarkedYAMLError, text: str) -> tuple[int, str]:
+    """Return the line and the cause. The parser may notice a mistake only in the next line."""
+    last = error.problem_mark.line + 1
+    for number, line in enumerate(text.split("\n")[:last], 1):
+        for pattern, hint in SYNTAX_HINTS.items():
+            if number >= last - 1 and re.match(pattern, line):
+                return number, hint
+    return last, YAML_NAME_IN_ERROR.sub(rf"\1: {QUOTES_HINT}", error.problem or "invalid YAML")
 
 
 def _items(mapping: yaml.Node, identify: Callable[[str], str] = str) -> Iterator[tuple[yaml.Node, yaml.Node]]:
@@ -98,7 +115,7 @@ def _items(mapping: yaml.Node, identify: Callable[[str], str] = str) -> Iterator
     if not isinstance(mapping, yaml.MappingNode):
         raise _NodeError(mapping, "expected a mapping to merge")
     lines: dict[str, int] = {}
-    merged = []
+    merged: list[yaml.Node] = []
     for key, node in mapping.value:
         if key.tag == f"{STANDARD_TAG}merge":
             merged += node.value if isinstance(node, yaml.SequenceNode) else [node]

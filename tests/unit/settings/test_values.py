@@ -171,6 +171,16 @@ def test_invalid_yaml_is_rejected_with_its_line(line: str) -> None:
     assert error("v.yaml", f"port: 1\n{line}\n").startswith("v.yaml:2: ")
 
 
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [("```", "fence"), ("\tseed: 1", "tabs"), ("seed:\xa01", "no-break"), ("seed:1", "name: "), ("seed = 1", "name: ")],
+)
+@pytest.mark.parametrize(("before", "after"), [("\n", ""), ("\n", "\nport: 1"), ("port: 1\n", "\nhost: a")])
+def test_yaml_syntax_errors_have_a_hint(line: str, cause: str, before: str, after: str) -> None:
+    message = error("v.yaml", before + line + after)
+    assert message.startswith("v.yaml:2: ") and cause in message
+
+
 def test_recursive_alias_is_rejected() -> None:
     assert error("v.yaml", "hf-overrides: &a {b: *a}").startswith("v.yaml: ")
 
