@@ -6,6 +6,7 @@ import errno
 import os
 import resource
 import signal
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -37,6 +38,7 @@ def prepare_process(runtime_dir: Path) -> None:
     environment.set_private_umask()
     reset_signals()
     raise_file_limit()
+    use_utf8_in_children()
 
 
 def require_pidfd() -> None:
@@ -56,6 +58,12 @@ def reset_signals() -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     deferred = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}  # a successor keeps these blocked until it has handlers
     signal.pthread_sigmask(signal.SIG_UNBLOCK, signal.valid_signals() - deferred)
+
+
+def use_utf8_in_children() -> None:
+    """torch reads its own files in the locale's encoding, and cannot be imported if that is ASCII."""
+    if sys.getfilesystemencoding() == "ascii":
+        os.environ["PYTHONUTF8"] = "1"
 
 
 def raise_file_limit() -> None:

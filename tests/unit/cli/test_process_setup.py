@@ -166,3 +166,11 @@ def test_container_with_default_host_warns(
     with capture_logs() as logs:
         warn_if_loopback_in_container(SettingsSources({}, environ).load().settings, environ)
     assert [entry["event"] for entry in logs] == ["loopback_in_container"] * warns
+
+
+@pytest.mark.parametrize(("encoding", "expected"), [("ascii", "1"), ("utf-8", "0")])
+def test_children_use_utf8_in_an_ascii_locale(monkeypatch, encoding, expected):
+    monkeypatch.setenv("PYTHONUTF8", "0")
+    monkeypatch.setattr("sys.getfilesystemencoding", lambda: encoding)
+    process_setup.use_utf8_in_children()
+    assert os.environ["PYTHONUTF8"] == expected
