@@ -22,9 +22,11 @@ from watchdog.simulate import add_simulate_parser, run_simulate
 from watchdog.simulator import Simulator, SimulatorError, driver_environment
 from watchdog.status import STATUS_STALE_S, read_status, render_status, status_age_s
 from watchdog.system.completion import add_completion_command, generate_completion
+from watchdog.system.import_path import prevent_shadowing_in_children
 from watchdog.system.linux import die_with_parent, has_controlling_terminal
 from watchdog.system.logs import configure_logging, log
 from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.stop_signals import exit_on_stop_signal
 from watchdog.system.terminal import EscapingArgumentParser, escape_unencodable_output, print_error
 from watchdog.system.text_files import expand_user_path
 
@@ -199,6 +201,9 @@ def completion_command(args: argparse.Namespace) -> int:
 def main(argv: Sequence[str] | None = None) -> None:
     escape_unencodable_output()
     args = make_parser().parse_args(argv)
+    if argv is None and args.command == "run":  # with `argv`, the process belongs to the caller
+        exit_on_stop_signal()
+        prevent_shadowing_in_children("watchdog")
     commands: dict[str, Callable[[argparse.Namespace], int]] = {
         "run": run_command,
         "status": status_command,

@@ -270,7 +270,7 @@ async def attach_or_start(
             try:
                 await daemon.health()
             except DaemonUnreachable:
-                async with start_daemon(ranks, display, tls=endpoint.tls) as started:
+                async with start_daemon(ranks, display, tls=endpoint.tls, fallback_dir=endpoint.runtime_dir) as started:
                     yield started
                 return
             daemon.url = await daemon.find_url()
@@ -290,12 +290,14 @@ async def start_daemon(
     log: Path | None = None,
     ready_timeout: float = READY_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
+    fallback_dir: Path | None = None,
 ) -> AsyncIterator[DaemonHandle]:
     """Start a temporary daemon with the environment's settings, and stop it on exit. Raises StartError.
 
-    `options` are additional arguments of `serve`. `log` is a path at which to keep the daemon's log.
+    `options` are additional arguments of `serve`. `log` is a path at which to keep the daemon's log. `fallback_dir`
+    holds the daemon's files if no temporary directory is writable.
     """
-    scratch_dir = Path(tempfile.mkdtemp(prefix="elastic-drill-"))  # socket paths are limited to 107 bytes
+    scratch_dir = _make_scratch_dir(fallback_dir)
     runtime_dir, log = scratch_dir / "run", log or scratch_dir / "daemon.log"
     display.phase("starting a daemon for the drill")
     process = _spawn(runtime_dir, log, ranks, options)
@@ -315,6 +317,17 @@ async def start_daemon(
             display.phase(f"the daemon's log is {log}")
         else:
             shutil.rmtree(scratch_dir, ignore_errors=True)
+
+
+def _make_scratch_dir(fallback_dir: Path | None) -> Path:
+    """Create a directory with a short path, because socket paths are limited to 107 bytes. Raises StartError."""
+    with contextlib.suppress(OSError):
+        return Path(tempfile.mkdtemp(prefix="elastic-drill-"))
+    if fallback_dir is not None:
+        with contextlib.suppress(OSError):
+            fallback_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            return Path(tempfile.mkdtemp(prefix="drill-", dir=fallback_dir))
+    raise StartError("the drill's daemon needs a writable directory: set TMPDIR, or pass --runtime-dir")
 
 
 def _spawn(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[str]) -> subprocess.Popen[bytes]:
