@@ -14,8 +14,8 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, field_validator
 
-from elastic_daemon.settings.early_flags import partition_flags
-from elastic_daemon.settings.resolve import table_to_flags
+from elastic_daemon.settings.early_flags import partition_flags, peek_flag
+from elastic_daemon.settings.resolve import CONFIG_FLAG, table_to_flags
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.settings.values import parse_number
 from watchdog.system.runtime_dir import default_runtime_dir
@@ -392,7 +392,11 @@ class Settings(BaseModel):
         """The command line for vLLM's parser. Later flags take precedence: defaults, `[vllm]`, `engine_flags`."""
         _, flags = partition_flags((*table_to_flags(self.vllm), *self.engine_flags), {"--model", *self._consumed_flags})
         if self.uses_bundled_model:
-            return ("--model", str(BUNDLED_MODEL), "--served-model-name", BUNDLED_NAME, *BUNDLED_FLAGS, *flags)
+            # The flags of a `--config` file go first, so they could not override these defaults.
+            config_flag, _ = partition_flags(flags, {CONFIG_FLAG})
+            defaults = ("--served-model-name", BUNDLED_NAME, *BUNDLED_FLAGS)
+            _, defaults_kept = partition_flags(defaults, {f for f in defaults[::2] if peek_flag(config_flag, f)})
+            return ("--model", str(BUNDLED_MODEL), *defaults_kept, *flags)
         return ("--model", str(self.model), *flags)
 
     def with_consumed_flags(self, flags: frozenset[str]) -> Settings:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.early_flags import expand_config_flag
+from elastic_daemon.settings.early_flags import expand_config_flag, peek_flag
 from elastic_daemon.settings.resolve import table_to_flags, to_env_var, to_flag
 from elastic_daemon.settings.sources import LoadedSettings, SettingsSources
 from tests.unit.cli.command_line import run
@@ -59,6 +59,12 @@ def test_toml_text_is_read_as_written(word: str) -> None:
     assert flags("c.toml", text) == (f"--revision={word}", "--served-model-name", word, "b = 1.0")
     assert flags("c.toml", f"vllm = {{ 'revision' = {word} }}") == (f"--revision={word}",)
     assert error("c.toml", f"\nmodel = {word}").startswith("c.toml:2: model: ")
+
+
+def test_nested_file_overrides_the_defaults_of_the_bundled_model() -> None:
+    Path("v.yaml").write_text("served-model-name: 1.10\n")
+    arguments = load("c.toml", "[vllm]\nconfig = 'v.yaml'").settings.vllm_flags
+    assert (peek_flag(arguments, "--served-model-name"), peek_flag(arguments, "--dtype")) == ("1.10", "float32")
 
 
 def test_toml_strings_are_not_mistaken_for_values() -> None:
