@@ -394,7 +394,7 @@ class AdmissionQueue:
     def remove(self, request_ids: Iterable[str]) -> None:
         for request_id in request_ids:
             if (request := self._awaiting_first_token.pop(request_id, None)) is not None:
-                request.submitted.remove(request_id)
+                request.submitted.discard(request_id)
                 self._resize_entries(request, -1)
         self._on_shrink()
 
