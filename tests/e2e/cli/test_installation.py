@@ -65,7 +65,7 @@ def test_broken_required_package_is_named_in_one_line(socket_dir, package):
 def test_drill_on_a_read_only_file_system(socket_dir):
     """The drill runs `serve` and the watchdog. Hiding the simulated driver makes the daemon build it, as after pip."""
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:
-        pytest.skip("no right to mount a small disk")
+        pytest.skip("creating a mount namespace is not permitted")
     script = """
         volume=$1 simulator=$2; shift 2
         mount --bind "$volume" "$volume"
