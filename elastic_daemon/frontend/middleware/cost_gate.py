@@ -1,11 +1,11 @@
-"""ASGI middleware that rejects a request whose copies would be too expensive, and gives the others a budget."""
+"""ASGI middleware that rejects a request that is too expensive to copy or cannot be encoded, and budgets the others."""
 
 from __future__ import annotations
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import bad_request
-from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY
+from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY, find_lone_surrogate
 from elastic_daemon.frontend.requests.admission import count_engine_requests, count_prompts
 from elastic_daemon.frontend.requests.cost import CURRENT_BUDGET, RequestBudget, find_excess_cost
 
@@ -21,7 +21,8 @@ class CostGate:
             return await self._app(scope, receive, send)
         prompts = count_prompts(scope[PARSED_BODY_KEY])
         choices = count_engine_requests(scope[PARSED_BODY_KEY]) // prompts
-        if (excess := find_excess_cost(scope[PARSED_BODY_KEY], scope["headers"], prompts, choices)) is not None:
-            return await bad_request(excess)(scope, receive, send)
+        excess = find_excess_cost(scope[PARSED_BODY_KEY], scope["headers"], prompts, choices)
+        if (problem := excess or find_lone_surrogate(scope[PARSED_BODY_KEY])) is not None:
+            return await bad_request(problem)(scope, receive, send)
         CURRENT_BUDGET.set(RequestBudget(prompts, choices) if prompts * choices > 1 else None)
         await self._app(scope, receive, send)

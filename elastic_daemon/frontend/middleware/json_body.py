@@ -129,6 +129,18 @@ def parse_json(body: bytes) -> Any:
         return json.loads(body)
 
 
+def find_lone_surrogate(content: Mapping[str, Any]) -> str | None:
+    """Describe a parameter that is not valid Unicode, on which vLLM would fail after the response has started.
+
+    Prompts are skipped, because they are large and vLLM processes them before it responds.
+    """
+    try:
+        msgspec.json.encode({name: content[name] for name in content.keys() - {"prompt", "messages", "input"}})
+    except UnicodeEncodeError as error:
+        return f"a parameter contains {error.object[error.start]!a}, which is half of a surrogate pair"
+    return None
+
+
 def reuse_parsed_body(app: FastAPI) -> None:
     """Make the routes of `app` use the body in `PARSED_BODY_KEY`, if it is there."""
     for route in app.routes:
