@@ -14,7 +14,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from elastic_daemon.frontend.requests.prefix_index import MIN_STEP, PrefixIndex, PrefixKeys, PrefixMatch, match_prefix
+from elastic_daemon.frontend.requests.prefix_index import PrefixIndex, PrefixKeys, PrefixMatch, match_prefix
 
 KV_CACHE_HIGH_WATERMARK = 0.9
 """The KV cache usage above which running requests need the rest to grow."""
@@ -211,7 +211,7 @@ class RankLoads(defaultdict[int, RankLoad]):
         self, incarnations: Sequence[int], tokens: int, resumed: bool, lora_id: int, prefix: PrefixKeys | None
     ) -> int:
         """Return the best incarnation for a new or moving request, and count the request towards its prefix."""
-        if prefix is None or len(prefix) < MIN_STEP:
+        if prefix is None or len(prefix) < CACHED_TOKENS_PER_REQUEST:  # too short to outweigh any load
             return self.pick_least_loaded(incarnations, tokens, resumed, lora_id)
         match = match_prefix(prefix, {incarnation: self[incarnation].prefixes for incarnation in incarnations})
         holders = match.ranks_by_tokens[match.tokens]
