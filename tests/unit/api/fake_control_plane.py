@@ -23,7 +23,7 @@ from watchdog.gpu_names import resolve_gpu_uuid
 
 LAYERS = 2
 POLICY = Policy(target=4, experts=16, slots=8, max_ranks=6, join_delay_s=0.0)
-GPU = "GPU-5d0a1f6c-0000-0000-0000-000000000001"
+GPU = "GPU-00000000-0000-0000-0000-000000000001"
 
 
 class FakeControlPlane:
