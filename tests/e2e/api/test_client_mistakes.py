@@ -53,7 +53,8 @@ def test_many_prompts_and_choices_are_served_in_order(cluster):
 def test_mistakes_log_no_traceback(cluster):
     start = len(cluster.log)
     image = [{"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "AAAA"}}]
-    for path in (*GENERATING_PATHS, "/v1/messages/count_tokens"):
+    post(cluster, "/v1/messages/count_tokens", "1" * 5000)  # vLLM 0.32 refuses it, and later versions count it
+    for path in GENERATING_PATHS:
         assert post(cluster, path, "1" * 5000).status_code == 400, path
     for path in (*CHAT_PATHS, "/v1/messages/count_tokens"):
         assert post(cluster, path, image).status_code == 400, path
