@@ -209,8 +209,9 @@ def test_state_files(released, tmp_path):
     for name, content in released["state files"].items():
         (tmp_path / name).write_text(json.dumps(content), encoding="utf-8")
     settings = Settings(state_dir=tmp_path)
-    assert (load_target(settings), load_barred(settings)) == (3, {GPU: "its ranks kept failing"})
-    record = StateStore.load(tmp_path).get_record(GPU)
+    stored_gpu = "GPU-00000000-0000-0000-0000-000000000001"
+    assert (load_target(settings), load_barred(settings)) == (3, {stored_gpu: "its ranks kept failing"})
+    record = StateStore.load(tmp_path).get_record(stored_gpu)
     assert (record.verdict, record.history) == (Verdict.EXCLUDE, GpuHistory((1.0, 2.0, 3.0), (4.0,), 3.0))
 
 
