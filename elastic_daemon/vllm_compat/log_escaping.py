@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from watchdog.system.terminal import escape_controls
+from watchdog.system.terminal import escape_controls, format_traceback
 
 TABLE_LOGGERS = frozenset({"vllm.v1.metrics.loggers", "vllm.model_executor.model_loader.base_loader"})
 """These print tables on request, and never a client's text."""
@@ -39,7 +38,7 @@ def _escape_record(record: logging.LogRecord) -> None:
     error = record.exc_info[1] if record.exc_info else None
     if error is not None and not all(str(link).isprintable() for link in _iter_chain(error, set())):
         # Formatters use this text in place of their own. Formatting is slow, and a filter may yet drop the record.
-        record.exc_text = "".join(map(_escape_traceback_part, traceback.format_exception(error))).rstrip("\n")
+        record.exc_text = format_traceback(error, MAX_ESCAPED_CHARS)
 
 
 def _iter_chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
@@ -49,9 +48,3 @@ def _iter_chain(error: BaseException | None, seen: set[int]) -> Iterator[BaseExc
         members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
         for linked in (error.__cause__, error.__context__, *members):
             yield from _iter_chain(linked, seen)
-
-
-def _escape_traceback_part(part: str) -> str:
-    """Keep the lines of frames and of exception groups, which are all indented. A message becomes one line."""
-    text = part[:MAX_ESCAPED_CHARS].removesuffix("\n")
-    return "".join(f"{escape_controls(line)}\n" for line in (text.split("\n") if text[:1].isspace() else [text]))

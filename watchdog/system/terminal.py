@@ -35,12 +35,13 @@ def escape_strings(value: Any) -> Any:
     return escape_controls(value) if isinstance(value, str) else value
 
 
-def format_traceback(error: BaseException) -> str:
+def format_traceback(error: BaseException, max_message_chars: int | None = None) -> str:
     """Return the traceback with each exception's message escaped, and so on one line."""
     lines: list[str] = []
     for part in traceback.format_exception(error):
-        is_message = not part[:1].isspace()  # frames and the members of exception groups are indented
-        lines += [part.removesuffix("\n")] if is_message else part.removesuffix("\n").split("\n")
+        text = part[:max_message_chars].removesuffix("\n")
+        is_message = not text[:1].isspace()  # frames and the members of exception groups are indented
+        lines += [text] if is_message else text.split("\n")
     return "\n".join(map(escape_controls, lines))
 
 

@@ -70,7 +70,8 @@ def test_tables_keep_their_lines(make_logger):
     assert stream.getvalue() == "a | b\n1 | 2\n"
 
 
-def test_wrong_arguments_do_not_raise(make_logger, capsys):
+def test_wrong_arguments_do_not_raise(make_logger, capsys, monkeypatch):
+    monkeypatch.setattr(logging, "raiseExceptions", True)  # Starting a daemon in this process turns it off.
     logger, stream = make_logger()
     logger.error("%d", "text")
     assert not stream.getvalue() and "TypeError" in capsys.readouterr().err

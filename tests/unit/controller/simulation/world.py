@@ -39,7 +39,7 @@ def run(seed: int, *, trace: bool = False) -> World:
     """Play one schedule to its end, or raise SimulationError."""
     world = World(seed)
     try:
-        world.auto_reply()
+        world.play()
     except Exception as error:
         history = "\n".join(f"{at:9.3f}  {entry}" for at, entry in world.trace) + "\n" if trace else ""
         replay = f"SIM_SEED={seed} pytest tests/unit/controller/simulation/test_simulation.py"
