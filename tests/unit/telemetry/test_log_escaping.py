@@ -71,7 +71,7 @@ def test_tables_keep_their_lines(make_logger):
 
 
 def test_wrong_arguments_do_not_raise(make_logger, capsys, monkeypatch):
-    monkeypatch.setattr(logging, "raiseExceptions", True)  # Starting a daemon in this process turns it off.
+    monkeypatch.setattr(logging, "raiseExceptions", True)  # Importing nixl, as an earlier test may, turns it off.
     logger, stream = make_logger()
     logger.error("%d", "text")
     assert not stream.getvalue() and "TypeError" in capsys.readouterr().err
