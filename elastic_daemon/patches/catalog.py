@@ -167,11 +167,11 @@ _PATCHES = (
     Patch("invariance.nccl_channels", "vllm.model_executor.determinism.batch_invariant:pin_nccl_env",
           "vLLM limits NCCL to one channel to fix the summation order, at a large cost in bandwidth. Exact sums do not "
           "depend on the order.",
-          test="contract/patches/test_gpu_invariance.py", gpu_test="gpu/test_invariant_twins.py",
+          test="contract/patches/test_gpu_invariance.py", gpu_test="gpu/test_invariant_models.py",
           remove_when="vLLM makes the limit optional", device="cuda"),
     Patch("invariance.mla_prefill", f"{_MLA_BUILDER}.reorder_batch_threshold",
           "MLA's prefill and decode formulas round differently. Prefill uses the decode formula if the kernel can.",
-          test="contract/patches/test_gpu_invariance.py", gpu_test="gpu/test_invariant_twins.py",
+          test="contract/patches/test_gpu_invariance.py", gpu_test="gpu/test_invariant_models.py",
           remove_when=_REPLAY_INVARIANCE, device="cuda"),
     Patch("invariance.min_latency_gemm",
           "vllm.model_executor.models.deepseek_v2:DeepSeekV2FusedQkvAProjLinear()._use_min_latency_gemm",
