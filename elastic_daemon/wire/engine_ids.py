@@ -5,6 +5,9 @@ from __future__ import annotations
 WAVES_PER_EPOCH = 10**12
 """vLLM starts a new wave for each request to an idle server, and an epoch may last for years."""
 
+NON_FINITE_LOGITS = "non_finite_logits"
+"""The stop reason of an attempt that a rank ended, with finish reason ERROR, because of NaN or infinite logits."""
+
 
 def retry_attempt_id(request_id: str, number: int) -> str:
     """Return the engine-side id of a request that changed ranks. Its first attempt uses the request id itself."""
