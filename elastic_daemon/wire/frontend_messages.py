@@ -79,6 +79,7 @@ FrontendReport = (
     | p.FrontendSynced
     | RequestsMoved
     | p.FrontendMoved
+    | p.CheckRequested
     | RequestsLost
     | SettingsApplied
     | FrontendStats
@@ -95,7 +96,8 @@ class Membership:
     `ready_responses` map each incarnation to its rank and its `EngineHandshake` response. `draining` members hand their
     requests to the others, and may keep them for `drain_grace_s` while the others are full. The set can change within
     an epoch. They keep all requests while `transferring_kv`. `pool_nodes` maps each incarnation to the nodes whose KV
-    pool has its blocks, starting with its own, and is empty without the pool.
+    pool has its blocks, starting with its own, and is empty without the pool. When `cache_generation` changes, the
+    ranks have dropped all cached blocks because of corruption.
     """
 
     wire_tag = "Membership"
@@ -109,6 +111,7 @@ class Membership:
     drain_grace_s: float = 0.0
     transferring_kv: bool = False
     pool_nodes: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    cache_generation: int = 0
 
     @property
     def target_ranks(self) -> tuple[int, ...]:
@@ -159,4 +162,4 @@ class Drain:
     timeout_s: float
 
 
-ToFrontend = Membership | FrontendSettings | RankExitCause | Drain
+ToFrontend = Membership | FrontendSettings | RankExitCause | Drain | p.CheckFinished

@@ -40,7 +40,7 @@ class Reply:
 RankReport = (
     EngineHandshake | p.RankReading | p.RankLoaded | p.RankReady | p.RankFailed | p.RankFault | p.RankQuiesced
     | p.RankBusy | p.RankFenced | p.RankRegrouped | p.RegroupFailed | p.RankRespread | p.RankStored | p.LoadCounted
-    | p.ExpertMapChanged
+    | p.ExpertMapChanged | p.RankChecked | p.RankCorrupted
 )  # fmt: skip
 FromRank = RankHello | RankReport | Reply
 
@@ -77,7 +77,7 @@ class Call:
     chunk: int = 0
 
 
-RankAction = p.Quiesce | p.Fence | p.Regroup | p.Resume | p.Respread | p.StoreExperts
+RankAction = p.Quiesce | p.Fence | p.Regroup | p.Resume | p.Respread | p.StoreExperts | p.CheckIntegrity
 Instruction = RankAction | Call
 """The messages that a rank's main thread executes."""
 ToRank = Instruction | SetLogLevel | Rendezvous

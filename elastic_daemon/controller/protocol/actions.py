@@ -60,6 +60,7 @@ class Regroup:
 
     `placement` is the result, and `loads` lists the slots that this rank must load. `hosts` has each member's node
     number, or is empty on a single node. `tokens` is from the last `LoadCounted`, and selects the serving replicas.
+    When `cache_generation` changes, the rank drops everything that it has cached, and recomputes its requests.
     """
 
     wire_tag = "Regroup"
@@ -70,6 +71,7 @@ class Regroup:
     loads: tuple[SlotLoad, ...]
     hosts: tuple[int, ...] = ()
     tokens: Tokens | None = None
+    cache_generation: int = 0
 
 
 @dataclass(frozen=True)
@@ -116,6 +118,24 @@ class StoreExperts:
 
 
 @dataclass(frozen=True)
+class CheckIntegrity:
+    """Run a whole integrity check now, between steps. `RankChecked` has the same `serial`. A fence cancels it."""
+
+    wire_tag = "CheckIntegrity"
+    rank: int
+    epoch: int
+    serial: int
+
+
+@dataclass(frozen=True)
+class CheckFinished:
+    """Answers `CheckRequested` up to `serial`: a check of all members that started later found no corruption."""
+
+    wire_tag = "CheckFinished"
+    serial: int
+
+
+@dataclass(frozen=True)
 class StartFrontend:
     """Start the front end's process."""
 
@@ -144,6 +164,7 @@ class MembershipSnapshot:
     transferring_kv: bool = False  # the `draining` ranks keep their requests until a `TransferKv` has ended
     pool_nodes: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
     """By incarnation, the nodes whose KV pool has its blocks, starting with its own. Empty without the pool."""
+    cache_generation: int = 0  # increases when corruption is found, which invalidates all cached KV blocks
 
     @property
     def serving(self) -> bool:
@@ -262,6 +283,8 @@ Action = (
     | Resume
     | Respread
     | StoreExperts
+    | CheckIntegrity
+    | CheckFinished
     | PlanSpread
     | TransferKv
     | StartFrontend

@@ -235,6 +235,47 @@ class ExpertMapChanged:
 
 
 @dataclass(frozen=True)
+class RankChecked:
+    """An integrity check of all of the rank's shards has ended, and found no changed weights.
+
+    `serial` is that of the `CheckIntegrity` that preceded its start, or 0 for a rolling check. `period_s` is the
+    current period of the rolling checks, and `seconds` the time spent on this one. `audits` has each shard's result of
+    the arithmetic audit, with finite values only, and is empty if the model has no audit.
+    """
+
+    wire_tag = "RankChecked"
+    rank: int
+    incarnation: int
+    epoch: int
+    serial: int
+    period_s: float
+    seconds: float
+    audits: tuple[tuple[float, ...], ...]
+
+
+@dataclass(frozen=True)
+class RankCorrupted:
+    """The rank's weights have changed, and it has stopped. Repeated before each `RankFenced` until they are repaired.
+
+    It applies in any epoch. `serial` counts the incarnation's findings, so a repeated message is not a second fault.
+    `shard` is the first damaged TP shard, and `tensors` names up to 8 damaged tensors. `slots` lists all damaged expert
+    slots as (layer, slot), and `dense` is true if anything else is damaged. `last_good_at` is the Unix time at which
+    all of these were last seen intact.
+    """
+
+    wire_tag = "RankCorrupted"
+    rank: int
+    incarnation: int
+    epoch: int
+    serial: int
+    shard: int
+    tensors: tuple[str, ...]
+    slots: tuple[tuple[int, int], ...]
+    dense: bool
+    last_good_at: float
+
+
+@dataclass(frozen=True)
 class FrontendReady:
     """The front end accepts connections."""
 
@@ -272,6 +313,17 @@ class FrontendMoved:
     wire_tag = "FrontendMoved"
     epoch: int
     draining: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class CheckRequested:
+    """A request had non-finite logits, and waits for an integrity check of all members.
+
+    `serial` counts up. The message is repeated for each new epoch or supervisor until `CheckFinished` answers it.
+    """
+
+    wire_tag = "CheckRequested"
+    serial: int
 
 
 @dataclass(frozen=True)
@@ -489,8 +541,10 @@ RankEvent = (
     | RankStored
     | LoadCounted
     | ExpertMapChanged
+    | RankChecked
+    | RankCorrupted
 )
-FrontendEvent = FrontendReady | FrontendExited | FrontendSynced | FrontendMoved
+FrontendEvent = FrontendReady | FrontendExited | FrontendSynced | FrontendMoved | CheckRequested
 OperatorEvent = StopRequested | DrainComplete | ScaleCommand | RankCommand | AutomationSwitched | AutoscaleSwitched
 WatchdogEvent = TelemetryVerdict | Standstill | GpusSeen | GpuReleased
 Event = (
