@@ -95,8 +95,9 @@ class Zygote:
         self._snapshots: Any = None
         self._model_info: ModelInfo | None = None
         self._checkpoint_digest: str | None = None
-        self._kv_pool_digest = ""  # empty if ranks run without the KV pool
         """Cached, so that a new supervisor gets the original checksum even if the files have changed."""
+        self._kv_pool_digest = ""  # empty if ranks run without the KV pool
+        self._integrity_checks = False
         self._children: dict[int, ForkRequest] = {}
         self._worker_pids: dict[int, tuple[int, ...]] = {}
         self._reaper = Reaper()
@@ -183,7 +184,7 @@ class Zygote:
         dry_run_app(deployment)
         preload_for_ranks(deployment.config)
         patches.check_targets(request.device)
-        self._deployment = deployment
+        self._deployment, self._integrity_checks = deployment, request.integrity_checks
         model, load_config = deployment.config.model_config, deployment.config.load_config
         self._checkpoint = pin_model(model, identity)
         self._aux_files = AuxiliaryFiles.from_args(deployment.args)
@@ -425,6 +426,7 @@ class Zygote:
             adapters=self._deployment.adapters,
             shards=request.tp_size or self._deployment.tp_size,
             incarnation=request.incarnation,
+            integrity_checks=self._integrity_checks,
             **shard_fields,
         )
         config = build_rank_config(self._deployment.config, plan)

@@ -76,6 +76,11 @@ class KvPoolMode(StrEnum):
     OFF = "off"
 
 
+class IntegrityChecks(StrEnum):
+    ON = "on"
+    OFF = "off"
+
+
 class RespreadMode(StrEnum):
     AUTO = "auto"
     OFF = "off"
@@ -195,6 +200,9 @@ class Settings(BaseModel):
     host_expert_copies: HostExpertCopies = Field(
         HostExpertCopies.AUTO, description="keep unreplicated experts, or else the checkpoint, in host memory"
     )
+    integrity_checks: IntegrityChecks | None = Field(
+        None, description="detect and repair corrupted weights and logits; default: on for cpu, off for cuda"
+    )
     hold_timeout: float = _reloadable(60.0, ge=0, description="seconds to hold requests while nothing is served")
     start_timeout: float = _reloadable(300.0, gt=0, description="seconds that a starting rank may make no progress")
     shutdown_timeout: float = _reloadable(5.0, ge=0, description="seconds for requests to finish at shutdown")
@@ -250,8 +258,8 @@ class Settings(BaseModel):
     vllm: dict[str, Any] = Field(default_factory=dict, repr=False, description="vLLM flags by name, in the file only")
 
     @field_validator(
-        "device", "autoscale", "restore", "respread", "host_expert_copies", "watchdog", "agents", "log_format",
-        mode="before",
+        "device", "autoscale", "restore", "respread", "host_expert_copies", "integrity_checks", "watchdog", "agents",
+        "log_format", mode="before",
     )  # fmt: skip
     @classmethod
     def _lowercase(cls, value: Any) -> Any:
@@ -542,6 +550,13 @@ class Settings(BaseModel):
     def host_copies_for_peers(self) -> bool:
         """True if ranks copy experts to host memory for their peers to load."""
         return self.host_copies_enabled and self.effective_max_ranks > 1
+
+    @property
+    def integrity_checks_enabled(self) -> bool:
+        """By default they are off on GPUs, where their cost has not been measured."""
+        if self.integrity_checks is None:
+            return self.device is Device.CPU
+        return self.integrity_checks is IntegrityChecks.ON
 
     @property
     def kv_pool_bytes(self) -> int:

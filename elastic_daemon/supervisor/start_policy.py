@@ -40,6 +40,7 @@ def make_configure_request(settings: Settings) -> Configure:
         stall_timeout_s=settings.start_timeout,
         kv_pool=not settings.kv_pool_off_reason,
         kv_pool_bytes=settings.kv_pool_bytes,
+        integrity_checks=settings.integrity_checks_enabled,
     )
 
 
@@ -80,6 +81,7 @@ def make_startup_config(model_info: ModelInfo, settings: Settings, target: int) 
         host_copies=settings.host_copies_for_peers,
         replace_nodes=settings.evict_workers is not None,
         survive_nodes=settings.survive_hosts or 0,
+        integrity_checks=settings.integrity_checks_enabled,
     )
     min_ranks = minimum_ranks(model_info.experts, model_info.slots)
     return StartupConfig(min_ranks, update_policy(policy, settings), model_info)

@@ -41,6 +41,7 @@ class RankPlan:
     on_failure: Callable[[Any], None] = lambda failure: None
     """Called on a separate thread with the `Failure` of a TP worker."""
     incarnation: int = 1
+    integrity_checks: bool = False
 
     @property
     def slots_per_shard(self) -> int:

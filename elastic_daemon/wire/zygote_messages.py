@@ -17,7 +17,8 @@ class Configure:
     The daemon starts `ranks` ranks and can grow to `max_ranks`, with `ranks_per_gpu` on each `device`. It must survive
     `survive_losses` simultaneous losses. `experimental` allows untested features, and `single_node` rules out worker
     nodes. `commit` pins a Hugging Face model to the head node's revision. `stall_timeout_s` limits a stalled download.
-    `kv_pool` asks for the KV pool, with `kv_pool_bytes` per rank (0: each node chooses).
+    `kv_pool` asks for the KV pool, with `kv_pool_bytes` per rank (0: each node chooses). `integrity_checks` applies
+    to all ranks, because they run the checks in the same steps.
     """
 
     wire_tag = "Configure"
@@ -33,6 +34,7 @@ class Configure:
     stall_timeout_s: float = field(default=300.0, compare=False)
     kv_pool: bool = False
     kv_pool_bytes: int = 0
+    integrity_checks: bool = False
 
 
 @dataclass(frozen=True)
