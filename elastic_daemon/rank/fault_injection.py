@@ -6,6 +6,8 @@
   `"after_steps": 20` waits for 20 steps in each epoch.
 - `ELASTIC_FAULT_HANG={"rank": null}` makes SIGUSR2 hang the main thread of a rank or TP worker, as a driver call can.
   Unlike SIGSTOP, this is not visible in the process state.
+- `ELASTIC_FAULT_CORRUPT={"rank": null, "directory": "/tmp/faults"}` makes each process of a rank listen on a socket in
+  that directory, and damage its weights or arithmetic on request. `wire/corruption_fault.py` has the client.
 
 `"rank": null` selects every rank. Nothing is installed if the variables are unset.
 """
@@ -16,10 +18,23 @@ import itertools
 import json
 import os
 import signal
+import socketserver
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
+
+import msgspec
+import structlog
+import torch
+
+from elastic_daemon import patches
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+from elastic_daemon.wire.corruption_fault import FAULT_VARIABLE, Corruption, Damage, Injection, socket_path
+
+log = structlog.get_logger(__name__)
 
 
 def _read_fault_spec(variable: str, rank: int) -> dict[str, Any] | None:
@@ -60,3 +75,83 @@ def start_link_fault(rank: int, abort: Callable[[], int], get_step_count: Callab
                 abort()
 
     threading.Thread(target=keep_breaking, name="fault-links", daemon=True).start()
+
+
+def start_corruption_fault(worker: Any) -> None:
+    """Apply ELASTIC_FAULT_CORRUPT to a worker that has loaded its model.
+
+    The damage comes from another thread, at any point of a step and without notice, as a hardware fault would.
+    """
+    plan = get_rank_plan(worker.vllm_config)
+    fault = _read_fault_spec(FAULT_VARIABLE, plan.rank)
+    if fault is None:
+        return
+
+    class Handler(socketserver.StreamRequestHandler):
+        def handle(self) -> None:
+            reply: Injection | str
+            try:
+                corruption = msgspec.json.decode(self.rfile.readline(), type=Corruption)
+                reply = _corrupt(worker, corruption)
+                log.warning("corruption_injected", damage=corruption.damage, tensors=reply.tensors)
+            except (msgspec.DecodeError, LookupError) as error:
+                reply = str(error)
+            self.wfile.write(msgspec.json.encode(reply) + b"\n")
+
+    path = socket_path(Path(fault["directory"]), plan.rank, plan.shard)
+    path.unlink(missing_ok=True)  # of the previous incarnation
+    server = socketserver.UnixStreamServer(str(path), Handler)
+    path.chmod(0o600)
+    threading.Thread(target=server.serve_forever, args=(None,), name="fault-corrupt", daemon=True).start()
+
+
+@torch.inference_mode()
+def _corrupt(worker: Any, corruption: Corruption) -> Injection:
+    """Raises LookupError if the layer, slot or tensor does not exist."""
+    runner, started = worker.model_runner, time.time()
+    layers = [layer.routed_experts for layer in runner._moe_model.moe_layers]
+    if corruption.damage == "arithmetic":
+        for kernel in {type(layer.quant_method.moe_kernel.fused_experts) for layer in layers}:
+            patches.wrap("faults.wrong_arithmetic", kernel, apply=partial(_scale_output, corruption.factor))
+        return Injection(started)
+    limit = 1 if corruption.damage == "bit" else None
+    if corruption.target == "dense":
+        name, weights = _find_dense_parameter(runner.get_model(), layers, corruption.tensor)
+        _overwrite(weights, corruption.damage)
+        return Injection(started, (name,))
+    layer = corruption.layer
+    filled = [slot for slot, expert in enumerate(worker.get_shard_expert_map()[layer]) if expert >= 0]
+    slots = filled[:limit] if corruption.slot is None else [corruption.slot]
+    names = list(runner.expert_slots.get_slot_weights(layer, 0))[:limit]
+    for slot, name in itertools.product(slots, names):
+        _overwrite(runner.expert_slots.get_slot_weights(layer, slot)[name], corruption.damage)
+    tensors = tuple(f"{layers[layer].layer_name}.{name}" for name in names)
+    return Injection(started, tensors, tuple((layer, slot) for slot in slots))
+
+
+def _find_dense_parameter(model: torch.nn.Module, layers: list[Any], part: str) -> tuple[str, torch.Tensor]:
+    experts = {weights.data_ptr() for layer in layers for weights in layer.get_expert_weights()}
+    for name, parameter in model.named_parameters():
+        if part in name and parameter.numel() and parameter.data_ptr() not in experts:
+            return name, parameter.data
+    raise LookupError(f"no dense parameter has {part!r} in its name")
+
+
+def _overwrite(weights: torch.Tensor, damage: Damage) -> None:
+    if damage == "bit":
+        middle = weights[tuple(size // 2 for size in weights.shape)]
+        middle.view(1).view(torch.uint8)[0] ^= 1
+    elif damage == "nan" and weights.is_floating_point():
+        weights.fill_(torch.nan)
+    else:  # its own generator leaves the sampler's state alone, and gives other values each time
+        generator = torch.Generator().manual_seed(time.time_ns())
+        weights.copy_(torch.randn(weights.shape, generator=generator))
+
+
+def _scale_output(factor: float, apply: Callable[..., Any]) -> Callable[..., Any]:
+    def scaled(self: Any, output: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        result = apply(self, output, *args, **kwargs)
+        output.mul_(factor)
+        return result
+
+    return scaled
