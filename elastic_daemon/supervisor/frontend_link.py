@@ -125,6 +125,11 @@ class FrontendLink:
                 self._reported_exits.append(incarnation)
             self._peer.send(RankExitCause(incarnation, crashed=False))
 
+    def report_check_finished(self, message: p.CheckFinished) -> None:
+        """Nothing is queued for a disconnected front end, which repeats its request when it reconnects."""
+        if self._peer is not None:
+            self._peer.send(message)
+
     def publish(self, snapshot: p.MembershipSnapshot) -> None:
         self.published = snapshot
         self.recoveries.discard_tokens(incarnation for _, incarnation in set(snapshot.active) - set(snapshot.draining))
@@ -137,7 +142,7 @@ class FrontendLink:
             return  # from a previous front end
         self.hang_detector.reset()
         match message:
-            case p.FrontendReady() | p.FrontendSynced() | p.FrontendMoved():
+            case p.FrontendReady() | p.FrontendSynced() | p.FrontendMoved() | p.CheckRequested():
                 self._dispatch(message)
             case RequestsMoved(rank=rank, count=count):
                 self._metrics.preserved.labels("moved").inc(count)
@@ -203,6 +208,7 @@ class FrontendLink:
                 drain_grace_s=snapshot.patience_s,
                 transferring_kv=snapshot.transferring_kv,
                 pool_nodes=dict(snapshot.pool_nodes),
+                cache_generation=snapshot.cache_generation,
             )
         )
 

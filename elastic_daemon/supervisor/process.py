@@ -748,6 +748,10 @@ class Supervisor:
             match action:
                 case p.Quiesce() | p.Fence() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts():
                     self._ranks.send(action)
+                case p.CheckIntegrity():
+                    self._ranks.send(action)
+                case p.CheckFinished():
+                    self._frontend.report_check_finished(action)
                 case p.StartRank():
                     self._tasks.spawn(self._fork_rank(action))
                 case p.KillRank():

@@ -128,6 +128,29 @@ async def test_handshake_is_forwarded_in_the_membership(pair: tuple[RecordingSup
     rank.close()
 
 
+async def test_integrity_checks_pass_between_the_front_end_and_the_ranks(
+    pair: tuple[RecordingSupervisor, Child],
+) -> None:
+    supervisor, front_end = pair
+    rank = Child(*await asyncio.open_unix_connection(supervisor.path))
+    rank.send(RankHello(1, 12, None))
+    assert isinstance(await rank.receive(), SetLogLevel)
+
+    async def relay(sender: Child, event: p.Event, action: p.Action, receiver: Child) -> object:
+        sender.send(event)
+        assert await asyncio.wait_for(supervisor.dispatched.get(), TIMEOUT_S) == event
+        supervisor._execute((action,))
+        return await receiver.receive()
+
+    check, finished = p.CheckIntegrity(1, 5, 2), p.CheckFinished(7)
+    assert await relay(front_end, p.CheckRequested(7), check, rank) == check
+    assert await relay(rank, p.RankChecked(1, 12, 5, 2, 4.0, 0.1, ()), finished, front_end) == finished
+    corrupted = p.RankCorrupted(1, 12, 5, 1, 0, ("w2",), ((0, 1),), False, 1e9)
+    membership = await relay(rank, corrupted, p.Publish(replace(SNAPSHOT, cache_generation=1)), front_end)
+    assert isinstance(membership, Membership) and membership.cache_generation == 1
+    rank.close()
+
+
 async def test_rank_failure_is_reported_as_a_crash(pair: tuple[RecordingSupervisor, Child]) -> None:
     """The report precedes the controller's event, which changes the membership."""
     supervisor, front_end = pair
