@@ -39,71 +39,40 @@ from elastic_daemon.controller.health_report import HealthView, PlacementView
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S, MAX_BUSY_EXTENSION_S
 from elastic_daemon.controller.respread import plan_respread
 from elastic_daemon.controller.shutdown import EXIT_FRONTEND_FAILED
-from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError, StartError
-from elastic_daemon.kv_pool.node import NodePool
+from elastic_daemon.errors import ConfigError, ElasticError, StartError
 from elastic_daemon.master.process import EXIT_INTERNAL_ERROR, FORWARDED_SIGNALS, SupervisorResources
-from elastic_daemon.multinode.head_monitor import SLOW_SEARCH_INTERVAL_S
-from elastic_daemon.multinode.kv_transfer import KvEndpoint, KvTransferCoordinator
 from elastic_daemon.process.children import ChildProcesses
 from elastic_daemon.process.event_loop_liveness import HANG_TIMEOUT_S
 from elastic_daemon.process.launcher import ZygoteClient
-from elastic_daemon.process.runtime_dir import RuntimePaths
-from elastic_daemon.settings.schema import Device, Settings
+from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.settings.tls import TlsConfig
+from elastic_daemon.supervisor.child_launcher import ChildLauncher
 from elastic_daemon.supervisor.copy_eviction import HostCopyEvictor
 from elastic_daemon.supervisor.fingerprint import protocol_fingerprint
 from elastic_daemon.supervisor.frontend_link import FrontendLink, make_frontend_settings
 from elastic_daemon.supervisor.head import Head
 from elastic_daemon.supervisor.http_servers import HttpServers
+from elastic_daemon.supervisor.kv_pool_link import KvPoolLink
 from elastic_daemon.supervisor.master_link import MasterLink
-from elastic_daemon.supervisor.nodes import JoinRequirements, WorkerNodes, get_daemon_id
+from elastic_daemon.supervisor.nodes import WorkerNodes
 from elastic_daemon.supervisor.rank_link import RankLinks, make_exit_event
 from elastic_daemon.supervisor.reload import Reloader, TerminalMonitor
-from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
-from elastic_daemon.supervisor.start_policy import (
-    StartupConfig,
-    configure_model,
-    make_configure_request,
-    make_startup_config,
-    update_policy,
-)
+from elastic_daemon.supervisor.start_policy import StartupConfig, update_policy
+from elastic_daemon.supervisor.startup import Startup
 from elastic_daemon.supervisor.state_writer import StateWriter
 from elastic_daemon.supervisor.systemd import SERVING_STATUSES, SystemdReporter
-from elastic_daemon.supervisor.takeover import (
-    RECONNECT_TIMEOUT_S,
-    PendingEvents,
-    SupervisorSnapshot,
-    load_snapshot,
-    save_snapshot,
-)
+from elastic_daemon.supervisor.takeover import PendingEvents, SupervisorSnapshot, load_snapshot, save_snapshot
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.telemetry.metrics import Metrics, monitor_loop_lag
-from elastic_daemon.watchdog_link.gpus import VISIBLE_DEVICES_ENV
 from elastic_daemon.watchdog_link.link import WatchdogLink
 from elastic_daemon.wire.control_server import ControlServer
 from elastic_daemon.wire.frontend_messages import FrontendSettings
-from elastic_daemon.wire.master_messages import (
-    DaemonExiting,
-    RuntimeDirStatus,
-    SteppedDown,
-    UpgradeRejected,
-    UsePlainPath,
-)
+from elastic_daemon.wire.master_messages import DaemonExiting, RuntimeDirStatus, SteppedDown, UpgradeRejected
 from elastic_daemon.wire.node_messages import LeaveRejected
 from elastic_daemon.wire.rank_messages import Rendezvous
-from elastic_daemon.wire.transfer_messages import ReceiveKv, SendKv
-from elastic_daemon.wire.zygote_messages import (
-    AccessResult,
-    CheckAccess,
-    ChildInfo,
-    ForkFrontend,
-    ForkRank,
-    GetModelDigest,
-    ModelDigest,
-    ModelInfo,
-)
+from elastic_daemon.wire.zygote_messages import ModelInfo
 from watchdog.heartbeat.process_state import is_compiling
 from watchdog.system.linux import has_controlling_terminal
 from watchdog.system.sd_notify import SystemdNotifier
@@ -115,25 +84,6 @@ LOOP_INTERVAL_S = 0.5
 CLEANUP_TIMEOUT_S = 3.0
 WATCHDOG_START_DELAY_S = 1.0
 """Applies after a failover, when a starting watchdog would compete for CPU with regrouping ranks."""
-
-
-def make_fork_rank(action: p.StartRank, settings: Settings, runtime: RuntimePaths) -> ForkRank:
-    return ForkRank(
-        rank=action.rank,
-        incarnation=action.incarnation,
-        members=action.members,
-        slots=action.slots,
-        tp_size=len(action.gpus),
-        gpus=action.gpus if settings.device is Device.CUDA else (),
-        log_level=settings.log_level,
-        control_socket=runtime.control_socket,
-        fence_word=str(runtime.fence_word),
-        scratch_dir=str(runtime.scratch),
-        heartbeat_dir=str(runtime.stable_path),
-        host_copies_dir=str(runtime.experts_dir) if settings.host_copies_enabled else None,
-        input_address=runtime.zmq_addresses["input_address"],
-        output_address=runtime.zmq_addresses["output_address"],
-    )
 
 
 class Supervisor:
@@ -168,11 +118,9 @@ class Supervisor:
         self._pending_events = PendingEvents()
         self._predecessor: SupervisorSnapshot | None = None
         self._startup_phase = "importing the engine"
-        self._inherited_children: tuple[ChildInfo, ...] = ()
         self._exit: asyncio.Future[p.Exit]
         self._tasks = BackgroundTasks(self._abort)
         self._head = Head(settings, self._nodes, self.events, lambda why: self._finish(p.Exit(1, why)), self._abort)
-        self._adoption: Adoption | None = None
         self._handing_over = False
         self._wake = asyncio.Event()
 
@@ -192,6 +140,64 @@ class Supervisor:
         self._exit = loop.create_future()
         if predecessor is not None:
             self._restore_snapshot(predecessor)
+        self._attach(resources, predecessor)
+        startup = self._create_links(resources, predecessor)
+        try:
+            for signum in (signal.SIGTERM, signal.SIGINT):
+                loop.add_signal_handler(signum, self._request_stop)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
+            await self._zygote.connect(lambda: self._finish(p.Exit(1, "the zygote exited, which kills its children")))
+            control = ControlServer(self._ranks, self._frontend, self._nodes if self.settings.hosts_listen else None)
+            await control.start(self._runtime.control_socket)
+            app = make_control_app(self)
+            self._http = HttpServers(app, self._watchdog.wrap_app(app), self._listeners, self.settings, self._tasks)
+            self._frontend.on_not_accepting = self._open_public_port
+            if predecessor is None:
+                self._http.open_internal(self._runtime.http_socket)
+                if self.settings.leader_lease is None:  # a standby leaves clients in the listen backlog
+                    self._http.open_public()
+                loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
+            preparing = asyncio.create_task(startup.prepare(predecessor))
+            # A stop during startup leaves the task unawaited. Retrieve its exception, or asyncio would log it.
+            preparing.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await self._systemd.wait_during_startup(preparing, self._exit)
+            model_info = None
+            if preparing.done():
+                if preparing.exception() is not None:
+                    await control.close()  # or asyncio logs a traceback for each child that is still connected
+                store, config = await preparing
+                model_info = config.model_info
+                self._started_at = startup.elected_at or self._started_at  # the time as a standby does not count
+                self._ranks.set_rendezvous(store.address)
+                if predecessor is not None:
+                    await self._take_over(startup, config, predecessor, store.address)
+                    loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
+                    if deferred_sighups:
+                        loop.call_soon(self._on_sighup)
+                elif startup.adoption is not None:
+                    await self._take_over_from_head(startup, config, startup.adoption, store.address)
+                else:
+                    self._start_group(config)
+                delay_s = WATCHDOG_START_DELAY_S if predecessor or startup.adoption else 0.0
+                loop.call_later(delay_s, lambda: self._tasks.spawn(self._watchdog.run()))
+            result = await self._run_until_exit(model_info)
+            self._master.send(DaemonExiting())
+            self._http.close()
+            await control.close()
+            return result.code
+        except Exception as error:
+            if predecessor is not None and not isinstance(error, ElasticError):
+                self._on_unexpected_error(error)
+            raise
+        finally:
+            self._master.send(DaemonExiting())
+            await self._head.close()
+            await self._watchdog.close()
+            self._zygote.stop()
+            await self._clean_up()
+
+    def _attach(self, resources: SupervisorResources, predecessor: SupervisorSnapshot | None) -> None:
+        """Take the resources that outlive a supervisor from the master process."""
         self._snapshot_record = resources.snapshot_record
         self._runtime, self._listeners = resources.runtime, resources.listeners
         self.port = int(self._listeners[0].getsockname()[1])
@@ -210,6 +216,9 @@ class Supervisor:
             self.events.record("starting", fields)
         else:
             self.events.record("supervisor_replaced", {"lives": resources.generation, "version": __version__})
+
+    def _create_links(self, resources: SupervisorResources, predecessor: SupervisorSnapshot | None) -> Startup:
+        """Create the links that need those resources, and return the startup that uses them."""
         self._zygote = ZygoteClient(resources.zygote, lambda progress: self._report_progress(str(progress)))
         self._processes = ChildProcesses(
             self._zygote,
@@ -220,77 +229,53 @@ class Supervisor:
             lambda status: self.dispatch_event(p.FrontendExited(status)),
         )
         self._processes.on_rank_reaped = self._frontend.report_exit_cause
-        self._kv_pool = NodePool(self._runtime, self.events, lambda: self.rank_pids, self._are_moves_pending)
-        self._nodes.are_moves_pending = self._are_moves_pending
-        if predecessor is not None and predecessor.kv_pool is not None:
-            self._kv_pool.rank_bytes, self._kv_pool.demand = predecessor.kv_pool
-        self._kv_transfers = KvTransferCoordinator(self._send_kv_command, self.events, self.dispatch_event)
-        self._nodes.on_kv_report = self._kv_transfers.on_report
-        self._kv_endpoint = KvEndpoint(
-            lambda: (self.settings.hosts_listen or "").rpartition(":")[0],
-            self.settings.hosts_key,
+        self._kv_pool = KvPoolLink(
+            self.settings,
             self._runtime,
-            lambda: self._kv_pool.rank_bytes,
-            self._kv_transfers.on_report,
+            self.events,
+            self._frontend,
+            self._nodes,
+            self._tasks,
+            lambda: self.rank_pids,
+            self.dispatch_event,
         )
-        self._ranks.watch_lifeline = self._watch_lifeline
+        if predecessor is not None and predecessor.kv_pool is not None:
+            self._kv_pool.pool.rank_bytes, self._kv_pool.pool.demand = predecessor.kv_pool
+        self._launcher = ChildLauncher(
+            get_settings=lambda: self.settings,
+            get_frontend_settings=lambda: self._frontend_settings,
+            runtime=self._runtime,
+            listeners=self._listeners,
+            master=self._master,
+            processes=self._processes,
+            nodes=self._nodes,
+            kv_pool=self._kv_pool.pool,
+            dispatch=self.dispatch_event,
+        )
+        self._ranks.watch_lifeline = self._launcher.watch_lifeline
         self._watchdog = WatchdogLink(self.settings, self, None if predecessor is None else predecessor.watchdog)
         if predecessor is not None:
             self._watchdog.barred = predecessor.barred
         self._nodes.on_verdict = self._watchdog.on_remote_verdict
         self._nodes.on_download = self._report_progress
-        try:
-            for signum in (signal.SIGTERM, signal.SIGINT):
-                loop.add_signal_handler(signum, self._request_stop)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
-            await self._zygote.connect(lambda: self._finish(p.Exit(1, "the zygote exited, which kills its children")))
-            control = ControlServer(self._ranks, self._frontend, self._nodes if self.settings.hosts_listen else None)
-            await control.start(self._runtime.control_socket)
-            app = make_control_app(self)
-            self._http = HttpServers(app, self._watchdog.wrap_app(app), self._listeners, self.settings, self._tasks)
-            self._frontend.on_not_accepting = self._open_public_port
-            if predecessor is None:
-                self._http.open_internal(self._runtime.http_socket)
-                if self.settings.leader_lease is None:  # a standby leaves clients in the listen backlog
-                    self._http.open_public()
-                loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
-            preparing = asyncio.create_task(self._prepare(predecessor))
-            # A stop during startup leaves the task unawaited. Retrieve its exception, or asyncio would log it.
-            preparing.add_done_callback(lambda task: task.cancelled() or task.exception())
-            await self._systemd.wait_during_startup(preparing, self._exit)
-            model_info = None
-            if preparing.done():
-                if preparing.exception() is not None:
-                    await control.close()  # or asyncio logs a traceback for each child that is still connected
-                store, startup = await preparing
-                model_info = startup.model_info
-                self._ranks.set_rendezvous(store.address)
-                if predecessor is not None:
-                    await self._take_over(startup, predecessor, store.address)
-                    loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
-                    if deferred_sighups:
-                        loop.call_soon(self._on_sighup)
-                elif self._adoption is not None:
-                    await self._take_over_from_head(startup, self._adoption, store.address)
-                else:
-                    self._start_group(startup)
-                delay_s = WATCHDOG_START_DELAY_S if predecessor or self._adoption else 0.0
-                loop.call_later(delay_s, lambda: self._tasks.spawn(self._watchdog.run()))
-            result = await self._run_until_exit(model_info)
-            self._master.send(DaemonExiting())
-            self._http.close()
-            await control.close()
-            return result.code
-        except Exception as error:
-            if predecessor is not None and not isinstance(error, ElasticError):
-                self._on_unexpected_error(error)
-            raise
-        finally:
-            self._master.send(DaemonExiting())
-            await self._head.close()
-            await self._watchdog.close()
-            self._zygote.stop()
-            await self._clean_up()
+        return Startup(
+            get_settings=lambda: self.settings,
+            events=self.events,
+            pending_events=self._pending_events,
+            runtime=self._runtime,
+            master=self._master,
+            systemd=self._systemd,
+            zygote=self._zygote,
+            processes=self._processes,
+            launcher=self._launcher,
+            ranks=self._ranks,
+            nodes=self._nodes,
+            head=self._head,
+            watchdog=self._watchdog,
+            kv_pool=self._kv_pool,
+            report_progress=self._report_progress,
+            open_public_port=self._open_public_port,
+        )
 
     async def _clean_up(self) -> None:
         """Let children and tasks finish before the master process removes the runtime directory."""
@@ -309,125 +294,16 @@ class Supervisor:
         # The front end may have missed a reload that revoked a key.
         self._frontend.apply_settings(make_frontend_settings(predecessor.settings))
 
-    async def _prepare(self, predecessor: SupervisorSnapshot | None) -> tuple[RendezvousStore, StartupConfig]:
-        """Run the slow startup steps that precede the controller."""
-        if self.settings.hosts_listen is not None:
-            await self._head.start(None if predecessor is None else predecessor.head)
-        configuring = self._configure() if predecessor is None else self._restore_config(predecessor)
-        store, startup, _ = await asyncio.gather(
-            run_in_daemon_thread(RendezvousStore), configuring, self._watchdog.discover_gpus()
-        )
-        await self._watchdog.simulate_gpus(startup.model_info.tp_size)
-        if predecessor is None:
-            await self._configure_kv_pool(startup.model_info)
-        if self.settings.hosts_listen is not None:
-            await self._accept_nodes(store.address, startup, predecessor)
-        return store, startup
-
-    async def _configure_kv_pool(self, model_info: ModelInfo) -> None:
-        """Size the pool for all ranks that this node may ever run. Raise ConfigError."""
-        settings, ranks = self.settings, self.max_ranks
-        if settings.hosts_listen is not None and settings.local_ranks is not None:
-            ranks = min(ranks, settings.local_ranks)
-        if settings.device is Device.CUDA and self._watchdog.uuids is not None:
-            ranks = min(ranks, len(self._watchdog.uuids) * settings.ranks_per_gpu // model_info.tp_size)
-        await self._master.check_runtime_dir()  # which also restores the link to the pool
-        await self._kv_pool.configure(make_configure_request(settings), model_info, ranks, settings.kv_pool_off_reason)
-
-    def _are_moves_pending(self) -> bool:
-        """Return whether requests may still need the KV blocks of a rank that has left."""
-        membership = self._frontend.published
-        return membership is None or not membership.serving or bool(membership.draining or self._frontend.resuming)
-
-    def _send_kv_command(self, node: str, command: ReceiveKv | SendKv) -> None:
-        if node:
-            self._nodes.send(node, command)
-        else:
-            self._tasks.spawn(self._kv_endpoint.handle(command))
-
     def _report_progress(self, phase: str) -> None:
         self._startup_phase = phase
         self._systemd.report_progress(phase)
 
-    async def _configure(self) -> StartupConfig:
-        startup = await configure_model(self._zygote, self.settings, self.events)
-        if not (await self._zygote.call(CheckAccess(str(self._runtime.stable_path)), AccessResult)).accessible:
-            self._runtime.use_plain_path()
-            self._master.send(UsePlainPath())
-        return startup
-
-    async def _restore_config(self, predecessor: SupervisorSnapshot) -> StartupConfig:
-        listing = await self._zygote.list_children(self.settings.start_timeout)
-        assert listing.model_info is not None, "a snapshot exists only after the model is configured"
-        self._inherited_children = listing.children
-        return make_startup_config(listing.model_info, self.settings, len(predecessor.controller.wanted))
-
-    async def _accept_nodes(
-        self, store: Rendezvous, startup: StartupConfig, predecessor: SupervisorSnapshot | None
-    ) -> None:
-        """Let worker nodes join. On the first start, wait until they offer an earlier head's ranks, or can run the
-        ranks that do not fit locally."""
-        settings, model_info = self.settings, startup.model_info
-        digest = (await self._zygote.call(GetModelDigest(), ModelDigest)).digest
-        configure = replace(make_configure_request(settings), commit=model_info.commit)  # the model's branch may move
-        requirements = JoinRequirements(get_daemon_id(), configure, model_info, digest, settings.head_timeout)
-        if settings.device is Device.CUDA:
-            self._nodes.ranks_per_gpu = settings.ranks_per_gpu
-        if predecessor is not None:
-            return await self._head.lead(requirements, self._runtime.scratch, store)
-        missing = settings.data_parallel_size - self._local_rank_capacity(model_info.tp_size)
-        self._nodes.add_remote_gpus(p.GpusSeen(tuple(p.GpuSeen(gpu, True) for gpu in self._watchdog.uuids or ())))
-        if settings.leader_lease is not None:
-            await self._stand_by()
-        await self._head.lead(requirements, self._runtime.scratch, store)
-        if settings.leader_lease is not None:
-            self._started_at = time.monotonic()  # the time as a standby is not part of the startup
-        if missing > 0:
-            self._report_progress(f"waiting for worker nodes: {missing} ranks do not fit on the head node")
-            self.events.record("waiting_for_hosts", {"ranks": missing, "hosts_listen": settings.hosts_listen})
-            # Clients in a new leader's backlog get a response if no running ranks turn up.
-            timer = asyncio.get_running_loop().call_later(settings.hold_timeout, self._open_public_port)
-            await self._nodes.wait_for_capacity(missing, settings.start_timeout)
-            timer.cancel()
-        else:  # only to let agents offer their ranks
-            await self._nodes.wait_for_capacity(settings.effective_max_ranks, SLOW_SEARCH_INTERVAL_S * 1.5)
-        self._adoption = await self._head.adopt_ranks(startup.min_ranks)
-
-    async def _stand_by(self) -> None:
-        """Start the front end before the election, so that a failover does not wait for it."""
-        self._report_progress("starting the front end")
-        await self._fork_frontend()
-        await self._pending_events.wait_for_frontend()
-        self._report_progress("standing by for the Lease")
-        self.events.record("standing_by", {"lease": self.settings.leader_lease})
-
-    def _local_rank_capacity(self, tp_size: int) -> int:
-        """Return the number of ranks that fit on the head node. Raise StartError or ConfigError."""
-        settings, uuids = self.settings, self._watchdog.uuids
-        if settings.local_ranks == 0:
-            return 0
-        if settings.device is Device.CPU:
-            return settings.local_ranks or settings.data_parallel_size
-        if uuids is None:
-            raise StartError("--hosts-listen needs the list of this node's GPUs, but the driver did not provide it")
-        capacity = len(uuids) * settings.ranks_per_gpu // tp_size
-        ranks = settings.local_ranks or capacity
-        mismatch = f"--local-ranks is {ranks}, but this node has GPUs for {capacity} ranks"
-        if ranks < capacity:
-            raise ConfigError(f"{mismatch}. List fewer GPUs in {VISIBLE_DEVICES_ENV}, or omit the flag.")
-        if ranks > capacity:  # a failed GPU must not prevent startup
-            log.warning("gpus_missing", reason=f"{mismatch}; continuing with those")
-        return capacity
-
-    def _make_controller(self, startup: StartupConfig) -> Controller:
-        settings, model_info = self.settings, startup.model_info
-        self.model, self.min_ranks = model_info.model, startup.min_ranks
-        self._policy = update_policy(startup.policy, settings)  # a reload may have happened during startup
-        # Worker nodes size their own pools, so the head's says nothing about them.
-        is_possible = not (settings.kv_pool_off_reason or model_info.kv_pool_refusal)
-        on_workers = is_possible and settings.hosts_listen is not None
-        self._policy = replace(self._policy, kv_pool=on_workers or self._kv_pool.rank_bytes > 0)
-        self.metrics.kv_pool_bytes.set(self._kv_pool.rank_bytes)
+    def _make_controller(self, config: StartupConfig) -> Controller:
+        settings, model_info = self.settings, config.model_info
+        self.model, self.min_ranks = model_info.model, config.min_ranks
+        self._policy = update_policy(config.policy, settings)  # a reload may have happened during startup
+        self._policy = replace(self._policy, kv_pool=self._kv_pool.is_used(model_info))
+        self.metrics.kv_pool_bytes.set(self._kv_pool.pool.rank_bytes)
         self._state_writer.barred_on_disk = dict(
             self._watchdog.barred if self._predecessor is None else self._predecessor.barred_on_disk
         )
@@ -444,8 +320,8 @@ class Supervisor:
         self._nodes.unready_reason = self._controller.node_unready_reason
         return self._controller
 
-    def _start_group(self, startup: StartupConfig) -> None:
-        self._execute(self._make_controller(startup).start(time.monotonic()))
+    def _start_group(self, config: StartupConfig) -> None:
+        self._execute(self._make_controller(config).start(time.monotonic()))
         if not self.automation:
             self.dispatch_event(p.AutomationSwitched(False))
         for event in self._pending_events.drain():
@@ -456,50 +332,37 @@ class Supervisor:
         for event in self._pending_events.drain():
             self.dispatch_event(event)
 
-    async def _take_over_from_head(self, startup: StartupConfig, adoption: Adoption, store: Rendezvous) -> None:
+    async def _take_over_from_head(
+        self, startup: Startup, config: StartupConfig, adoption: Adoption, store: Rendezvous
+    ) -> None:
         """Restore the controller of an earlier head, whose ranks still run on the worker nodes."""
         snapshot = adoption.state.controller
-        alive = self._nodes.take_reconnected()
-        self._ranks.set_rendezvous(store)
-        ready = {(rank.rank, rank.incarnation) for rank in snapshot.ranks if rank.ready}
-        await self._pending_events.wait_for_reconnect(ready & alive, has_frontend=False)
+        alive = await startup.adopt_from_head(snapshot, store)
         self._watchdog.barred = {**self._watchdog.barred, **adoption.state.barred}
-        self._restore_controller(startup, snapshot, alive & self._nodes.pids.keys())
+        self._restore_controller(config, snapshot, alive)
         self._dispatch_pending()
 
     def _restore_controller(
-        self, startup: StartupConfig, snapshot: p.ControllerSnapshot, alive: Collection[p.Identity]
+        self, config: StartupConfig, snapshot: p.ControllerSnapshot, alive: Collection[p.Identity]
     ) -> None:
         frontend = FrontendState.DOWN
         if self._processes.has_frontend:
             frontend = FrontendState.READY if self._pending_events.frontend_is_ready else FrontendState.STARTING
         self.automation = snapshot.automatic
-        controller = self._make_controller(startup)
+        controller = self._make_controller(config)
         if frontend is not FrontendState.READY:
             self._http.open_public()
         copies = self._runtime.list_expert_copies()
         dir_error = self._runtime.error  # the master process reports only changes
         self._execute(controller.restore(time.monotonic(), snapshot, alive, frontend, copies, dir_error))
 
-    async def _take_over(self, startup: StartupConfig, predecessor: SupervisorSnapshot, store: Rendezvous) -> None:
+    async def _take_over(
+        self, startup: Startup, config: StartupConfig, predecessor: SupervisorSnapshot, store: Rendezvous
+    ) -> None:
         """Adopt the ranks and the front end of the previous supervisor, and restore its controller."""
-        snapshot, pending = predecessor.controller, self._pending_events
-        alive = self._processes.adopt(
-            self._inherited_children, {(rank.rank, rank.incarnation) for rank in snapshot.ranks}
-        )
-        ready = {(rank.rank, rank.incarnation) for rank in snapshot.ranks if rank.ready}
-        if self._nodes.expected_ranks:
-            if snapshot.stop_by is None:
-                usable = ready & (alive | self._nodes.expected_ranks.keys())
-                self._nodes.can_serve_without = lambda absent: len(usable.difference(absent)) >= startup.min_ranks
-            self._report_progress("waiting for worker nodes to reconnect")
-            reconnected = asyncio.create_task(self._nodes.wait_for_reconnect(RECONNECT_TIMEOUT_S))
-            await self._systemd.wait_during_startup(reconnected)  # keeps sending heartbeats to the master process
-            alive |= reconnected.result()
-            self._ranks.set_rendezvous(store)
-        await pending.wait_for_reconnect(ready & alive, self._processes.has_frontend)
+        alive = await startup.adopt_from_supervisor(predecessor.controller, config.min_ranks, store)
         self._http.open_internal(self._runtime.http_socket)
-        self._restore_controller(startup, snapshot, alive)
+        self._restore_controller(config, predecessor.controller, alive)
         if predecessor.barred != predecessor.barred_on_disk:
             self._persist_state(p.StoreBarred(dict(self._gpus.barred)))
         self._dispatch_pending()
@@ -537,8 +400,8 @@ class Supervisor:
         if self.settings.host_copies_for_peers:
             evictor = HostCopyEvictor(self._runtime, self.placement, self.dispatch_event, self._nodes.send)
             yield "copy_eviction", evictor.run
-        if model_info is not None and self._kv_pool.rank_bytes:
-            yield "kv_pool", self._kv_pool.run
+        if model_info is not None and self._kv_pool.pool.rank_bytes:
+            yield "kv_pool", self._kv_pool.pool.run
         if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
             yield "ssl_refresh", partial(watch_files, tls.files, partial(self._renew_certificate, tls))
 
@@ -753,19 +616,17 @@ class Supervisor:
                 case p.CheckFinished():
                     self._frontend.report_check_finished(action)
                 case p.StartRank():
-                    self._tasks.spawn(self._fork_rank(action))
+                    self._tasks.spawn(self._launcher.start_rank(action))
                 case p.KillRank():
-                    identity = action.rank, action.incarnation
-                    if not self._nodes.kill_rank(identity, action.doubtful):
-                        self._processes.kill_rank(identity, action.doubtful)
+                    self._launcher.kill_rank(action)
                 case p.PlanSpread():
                     self._tasks.spawn(self._plan_respread(action))
                 case p.TransferKv():
-                    self._kv_transfers.start(action)
+                    self._kv_pool.transfers.start(action)
                 case p.Publish():
                     self._frontend.publish(action.membership)
                 case p.StartFrontend():
-                    self._tasks.spawn(self._fork_frontend())
+                    self._tasks.spawn(self._launcher.start_frontend())
                 case p.KillFrontend():
                     self._processes.kill_frontend()
                 case p.RecordEvent():
@@ -798,19 +659,6 @@ class Supervisor:
             self.events.record("runtime_dir_lost", {"runtime_dir": path, "trouble": status.error})
             self.dispatch_event(p.RuntimeDirLost(status.error))
 
-    async def _fork_rank(self, action: p.StartRank) -> None:
-        request = make_fork_rank(action, self.settings, self._runtime)
-        if self._nodes.start_rank(action.gpus, request):
-            return
-        await self._master.check_runtime_dir()
-        try:
-            await self._processes.fork_rank(self._kv_pool.assign(request))
-        except ControlClosed:
-            pass  # the zygote exited, and its callback stops the daemon
-        except ElasticError as error:
-            self._kv_pool.on_rank_exit((action.rank, action.incarnation))
-            self.dispatch_event(p.RankFailed(action.rank, action.incarnation, str(error), by_device=False))
-
     def _on_rank_exit(self, identity: p.Identity, exit_reason: str | None) -> None:
         if exit_reason is not None:
             self._frontend.report_exit_cause(identity, exit_reason)
@@ -819,13 +667,9 @@ class Supervisor:
 
     def _remove_rank(self, identity: p.Identity) -> None:
         self._ranks.remove_rank(identity)
-        self._kv_pool.on_rank_exit(identity)
+        self._kv_pool.pool.on_rank_exit(identity)
         self._frontend.remove_rank(identity[1])
         self._watchdog.remove_page(identity[1])
-
-    def _watch_lifeline(self, identity: p.Identity, lifeline: str) -> None:
-        if not self._nodes.watch_lifeline(identity, lifeline):
-            self._processes.watch_lifeline(identity, lifeline)
 
     async def _replace_node(self, node: str) -> None:
         with contextlib.suppress(TimeoutError):  # the outcome is unknown, and the controller assumes an eviction
@@ -837,25 +681,6 @@ class Supervisor:
     @property
     def _frontend_settings(self) -> FrontendSettings:
         return replace(make_frontend_settings(self.settings), close_connections=self._handing_over)
-
-    async def _fork_frontend(self) -> None:
-        if self._processes.has_frontend:  # a standby forks it early
-            return
-        await self._master.check_runtime_dir()
-        request = ForkFrontend(
-            control_socket=self._runtime.control_socket,
-            http_socket=self._runtime.http_socket,
-            listen_fds=tuple(listener.fileno() for listener in self._listeners),
-            settings=self._frontend_settings,
-            tls=self.settings.tls,
-            **self._runtime.zmq_addresses,
-        )
-        try:
-            await self._processes.fork_frontend(request)
-        except ControlClosed:
-            pass
-        except ElasticError as error:
-            self.dispatch_event(p.FrontendExited(str(error)))
 
     def _on_frontend_gone(self) -> None:
         self._frontend.on_exit()
@@ -881,7 +706,7 @@ class Supervisor:
         if self._controller_snapshot is not None:
             barred = dict(self._gpus.barred), self._state_writer.barred_on_disk
             state = self._controller_snapshot, self.settings, self._watchdog.saved_state
-            kv_pool = self._kv_pool.rank_bytes, self._kv_pool.demand
+            kv_pool = self._kv_pool.pool.rank_bytes, self._kv_pool.pool.demand
             save_snapshot(self._snapshot_record, SupervisorSnapshot(*state, *barred, self._head.saved_state, kv_pool))
             self._head.replicate(self._controller_snapshot, self._gpus.barred)
 

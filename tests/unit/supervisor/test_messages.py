@@ -21,8 +21,9 @@ from elastic_daemon.master.process import EXIT_INTERNAL_ERROR
 from elastic_daemon.process.runtime_dir import RuntimeDir
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
+from elastic_daemon.supervisor.child_launcher import make_fork_rank
 from elastic_daemon.supervisor.http_servers import HttpServers
-from elastic_daemon.supervisor.process import Supervisor, make_fork_rank
+from elastic_daemon.supervisor.process import Supervisor
 from elastic_daemon.supervisor.reload import TerminalMonitor
 from elastic_daemon.watchdog_link.link import WatchdogLink
 from elastic_daemon.wire.codec import Decoder, encode

@@ -8,7 +8,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -35,6 +35,7 @@ from elastic_daemon.supervisor.nodes import (
 )
 from elastic_daemon.supervisor.process import Supervisor
 from elastic_daemon.supervisor.rank_link import make_exit_event
+from elastic_daemon.supervisor.startup import Startup
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.vllm_compat.checkpoint.identity import compute_content_digest
 from elastic_daemon.wire import node_messages as m
@@ -337,15 +338,14 @@ def test_stall_does_not_extend_the_timeout_of_a_node_heard_since(harness: Harnes
     assert agent.closed
 
 
-async def test_waiting_for_nodes_restarts_the_startup_timeout(tmp_path: Path) -> None:
+async def test_waiting_for_nodes_restarts_the_startup_timeout() -> None:
     """Reporting a new phase restarts the startup timeout, however long the earlier phases took."""
-    sources = SettingsSources(TWO_NODES, environ={})
-    supervisor = Supervisor(sources.load().settings, sources)
-    supervisor._runtime, supervisor._watchdog = Mock(scratch=tmp_path), Mock(uuids=())
-    supervisor._zygote, supervisor._nodes.wait_for_capacity, supervisor._systemd = AsyncMock(), AsyncMock(), Mock()
-    supervisor._head = AsyncMock()
-    await supervisor._accept_nodes(Mock(), Mock(model_info=MODEL_INFO), None)
-    (call,) = supervisor._systemd.report_progress.call_args_list
+    settings, report_progress = SettingsSources(TWO_NODES, environ={}).load().settings, Mock()
+    links: dict[str, Any] = {field.name: AsyncMock() for field in fields(Startup) if field.init}
+    links |= {"events": EventLog(), "watchdog": Mock(uuids=()), "nodes": Mock(wait_for_capacity=AsyncMock())}
+    startup = Startup(**links | {"get_settings": lambda: settings, "report_progress": report_progress})
+    await startup._accept_nodes(Mock(), Mock(model_info=MODEL_INFO), None)
+    (call,) = report_progress.call_args_list
     assert numbers_in(call.args[0]) == [2], "the ranks that need a worker node"
 
 
@@ -504,13 +504,14 @@ def test_remote_watchdog_errors_are_reported(harness: Harness) -> None:
 
 
 def test_head_node_starts_with_fewer_gpus_than_local_ranks() -> None:
-    supervisor = Mock(settings=Mock(device=Device.CUDA, local_ranks=8, ranks_per_gpu=1), _watchdog=Mock(uuids=range(7)))
+    settings = Mock(device=Device.CUDA, local_ranks=8, ranks_per_gpu=1)
+    startup = Mock(get_settings=lambda: settings, watchdog=Mock(uuids=range(7)))
     with capture_logs() as logs:
-        assert Supervisor._local_rank_capacity(supervisor, 1) == 7
+        assert Startup._local_rank_capacity(startup, 1) == 7
     assert [entry["event"] for entry in logs] == ["gpus_missing"]
-    supervisor.settings.local_ranks = 6
+    settings.local_ranks = 6
     with pytest.raises(ConfigError, match="--local-ranks") as raised:
-        Supervisor._local_rank_capacity(supervisor, 1)
+        Startup._local_rank_capacity(startup, 1)
     assert numbers_in(str(raised.value)) == [6, 7]
 
 
