@@ -74,8 +74,8 @@ daemon stops when its terminal closes, unless it was started with `nohup` or `se
 | `ELASTIC_CACERT`, `ELASTIC_CERT`, `ELASTIC_CERT_KEY` | defaults of the [client TLS options](cli.md#common-options) |
 | `CUDA_VISIBLE_DEVICES` | [the GPUs](operations.md#gpu-selection) that the daemon may use |
 | `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID` | set by [systemd](deploy.md#systemd-notifications) |
-| `ELASTIC_FAULT_TRANSFER`, `ELASTIC_FAULT_LINKS`, `ELASTIC_FAULT_HANG` | fault injection for tests: see \
-`elastic_daemon/rank/fault_injection.py` |
+| `ELASTIC_FAULT_TRANSFER`, `ELASTIC_FAULT_LINKS`, `ELASTIC_FAULT_HANG`, `ELASTIC_FAULT_CORRUPT` | fault injection \
+for tests: see `elastic_daemon/rank/fault_injection.py` |
 | `VLLM_HOST_IP`, `GLOO_SOCKET_IFNAME`, `NCCL_SOCKET_IFNAME`, `VLLM_ALLOW_INSECURE_SERIALIZATION` | always overridden \
 for ranks |
 

@@ -52,7 +52,7 @@ MAX_REPORTED_LINES = 3
 
 NON_SETTING_ENV_VARS = frozenset({
     CONFIG_ENV_VAR, *CLIENT_TLS_ENV_VARS.values(), "ELASTIC_NVML_SIMULATOR", "ELASTIC_FAULT_TRANSFER",
-    "ELASTIC_FAULT_LINKS", "ELASTIC_FAULT_HANG",
+    "ELASTIC_FAULT_LINKS", "ELASTIC_FAULT_HANG", "ELASTIC_FAULT_CORRUPT",
 })  # fmt: skip
 """The project's `ELASTIC_*` variables that are not settings of `serve`."""
 
