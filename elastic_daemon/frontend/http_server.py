@@ -13,6 +13,7 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Protocol, cast
 
 import structlog
@@ -134,8 +135,10 @@ class ApiServerLike(Protocol):
     def stop(self, timeout_s: float | None = None) -> None:
         """Stop accepting connections and requests, and cut off those still running after `timeout_s`."""
 
-    async def fail_requests(self, request_ids: Iterable[str] | None, reason: str) -> int:
-        """Fail these requests, or all if None, with a 503. Return how many failed."""
+    async def fail_requests(
+        self, request_ids: Iterable[str] | None, reason: str, status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+    ) -> int:
+        """Fail these requests, or all if None. Return how many failed."""
 
     async def on_membership(self, membership: Membership) -> None:
         """Apply a membership, which also shows that a supervisor is connected."""
@@ -309,10 +312,12 @@ class ApiServer:
             self._server.config.timeout_graceful_shutdown = math.ceil(timeout_s)
         self._server.should_exit = True
 
-    async def fail_requests(self, request_ids: Iterable[str] | None, reason: str) -> int:
+    async def fail_requests(
+        self, request_ids: Iterable[str] | None, reason: str, status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+    ) -> int:
         if request_ids is None:
             request_ids = tuple(self._llm.output_processor.request_states)
-        return fail_requests(self._llm, self._client, request_ids, reason)
+        return fail_requests(self._llm, self._client, request_ids, reason, status)
 
     async def on_membership(self, membership: Membership) -> None:
         if membership.serving and not self._has_served:

@@ -8,9 +8,11 @@ import copy
 import importlib
 import secrets
 import threading
+import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Set
 from functools import partial
+from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -227,7 +229,13 @@ def _is_served(route: BaseRoute, served: Set[str]) -> bool:
     return isinstance(route, Route) and (route.path in served or route.path in DOCS_ROUTES)
 
 
-def fail_requests(llm: AsyncLLM, client: BaseEngineClient, request_ids: Iterable[str], reason: str) -> int:
+def fail_requests(
+    llm: AsyncLLM,
+    client: BaseEngineClient,
+    request_ids: Iterable[str],
+    reason: str,
+    status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE,
+) -> int:
     """Fail these requests and their sibling choices with `NotServedError`, abort them, and return how many."""
     processor = llm.output_processor
     parent_ids = set()
@@ -235,7 +243,10 @@ def fail_requests(llm: AsyncLLM, client: BaseEngineClient, request_ids: Iterable
         if (state := processor.request_states.get(request_id)) is not None:
             if state.queue is not None:
                 # Use a new exception each time: a shared one would keep the frames of everyone who raised it.
-                state.queue.put(NotServedError(reason))
+                state.queue.put(NotServedError(reason, status))
+            if status != HTTPStatus.SERVICE_UNAVAILABLE:
+                # It has had its turn. A queue of such requests would otherwise seem stuck, and reject all others.
+                client.observer.queue.on_first_token(request_id, time.monotonic())
             parent_ids.add(state.parent_req.request_id if state.parent_req is not None else request_id)
     # AsyncLLM treats this error as a rejection and does not abort, so the request's state would leak.
     aborted = processor.abort_requests(parent_ids, internal=True)

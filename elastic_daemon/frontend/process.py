@@ -13,6 +13,7 @@ import signal
 import time
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
+from http import HTTPStatus
 from typing import assert_never
 
 import structlog
@@ -27,6 +28,7 @@ from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher
 from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
 from elastic_daemon.frontend.requests.ledger import MAX_CRASHES, MAX_DEATHS
+from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
 from elastic_daemon.process.startup import enable_stack_dumps
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.config.build import Deployment
@@ -180,6 +182,8 @@ class Frontend:
                 case RankExitCause(incarnation=incarnation, crashed=crashed):
                     if (culprit := self._client.on_rank_exit(incarnation, crashed)) is not None:
                         await self._give_up((culprit,), MAX_CRASHES, "crashed")
+                case p.CheckFinished(serial=serial):
+                    await self._on_check_finished(serial)
                 case Drain(timeout_s=timeout_s):
                     self._start_drain(timeout_s)
                 case _:
@@ -230,8 +234,22 @@ class Frontend:
             request_id, reason = await self._client.send_failures.get()
             await self._fail_requests((request_id,), reason)
 
+    async def _poll_suspended(self) -> None:
+        """Request a check for the requests with non-finite logits, and fail those that have waited too long for one."""
+        client = self._client
+        if (serial := client.non_finite.pop_check_request()) is not None:
+            self._send(p.CheckRequested(serial))
+        if expired := client.non_finite.expire(time.monotonic() - client.availability.hold_timeout_s):
+            await self._fail_requests(expired, TIMEOUT_REASON)
+
+    async def _on_check_finished(self, serial: int) -> None:
+        """Fail overflowing requests with a client error, so that no client retries and no proxy ejects this server."""
+        if overflowing := self._client.on_check_finished(serial):
+            await self._api.fail_requests(overflowing, OVERFLOW_REASON, HTTPStatus.UNPROCESSABLE_ENTITY)
+
     async def _rebalance_loop(self) -> None:
         while True:
+            await self._poll_suspended()
             started_at = time.thread_time()
             self._acknowledge_membership(self._client.membership, result := self._client.rebalance())
             spent_s = time.thread_time() - started_at

@@ -9,8 +9,8 @@ OTLP_PREFIX = "OTEL_EXPORTER_OTLP_"
 
 # Values of the span attribute `elastic.ended`, in addition to vLLM's finish reasons.
 RANK_LOST, MOVED, ABORTED, GIVEN_UP = "rank lost", "moved off a draining rank", "aborted", "given up"
-REBALANCED = "moved to a rank with room"
-FAILURE_REASONS = (RANK_LOST, GIVEN_UP)
+REBALANCED, NON_FINITE = "moved to a rank with room", "non-finite logits"
+FAILURE_REASONS = (RANK_LOST, GIVEN_UP, NON_FINITE)
 
 
 def resolve_traces_endpoint(environment: MutableMapping[str, str]) -> str | None:

@@ -51,6 +51,13 @@ def without_remote_blocks(params: SamplingParams | None) -> SamplingParams | Non
     return local
 
 
+def without_cached_blocks(params: SamplingParams) -> SamplingParams:
+    """Return parameters that make the rank compute every token itself."""
+    uncached = params.clone()
+    uncached.skip_reading_prefix_cache = True
+    return uncached
+
+
 def strip_prefill_results(output: EngineCoreOutput) -> None:
     """Remove the results of a replay's prefill, so that neither the client nor vLLM's metrics get them twice."""
     output.new_prompt_logprobs_tensors = output.prompt_token_id_logprobs = output.prefill_stats = None

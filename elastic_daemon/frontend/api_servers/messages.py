@@ -10,6 +10,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from http import HTTPStatus
 from typing import Any
 
 from elastic_daemon.frontend.load_metrics import GroupLoad
@@ -105,6 +106,7 @@ class FailRequests:
     call_id: int
     request_ids: tuple[str, ...] | None
     reason: str
+    status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 from typing import Any, assert_never
 
 import structlog
@@ -345,7 +346,9 @@ class ApiServerPool:
         held = client.num_held + self.admission_stats.held_in_api_servers
         return tuple(add_held_requests(total, held, client.membership.ranks.values()))
 
-    async def fail_requests(self, request_ids: Iterable[str] | None, reason: str) -> int:
+    async def fail_requests(
+        self, request_ids: Iterable[str] | None, reason: str, status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+    ) -> int:
         targets: dict[ApiServerHandle, tuple[str, ...] | None] = dict.fromkeys(self._processes)
         if request_ids is not None:
             by_process = defaultdict(list)
@@ -353,7 +356,8 @@ class ApiServerPool:
                 by_process[self._process_by_request.get(request_id)].append(request_id)
             targets = {process: tuple(by_process[process]) for process in self._processes if process in by_process}
         counts = await self._call(
-            (process, partial(FailRequests, request_ids=ids, reason=reason)) for process, ids in targets.items()
+            (process, partial(FailRequests, request_ids=ids, reason=reason, status=status))
+            for process, ids in targets.items()
         )
         return sum(count for count in counts if isinstance(count, int))
 

@@ -136,8 +136,8 @@ class ApiServerProcess:
                 await self._api.apply_settings(message)
             case Sync(call_id):
                 self._send(SyncReply(call_id))
-            case FailRequests(call_id, requests, reason):
-                failed = await self._api.fail_requests(requests, reason)
+            case FailRequests(call_id, requests, reason, status):
+                failed = await self._api.fail_requests(requests, reason, status)
                 if call_id:
                     self._send(FailRequestsReply(call_id, failed))
             case GetLocalMetrics(call_id):

@@ -13,7 +13,7 @@ import structlog
 from msgspec.structs import replace
 from vllm.config import VllmConfig
 from vllm.utils import length_from_prompt_token_ids_or_embeds
-from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType
+from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType, FinishReason
 from vllm.v1.metrics.stats import SchedulerStats
 
 from elastic_daemon.controller import protocol as p
@@ -25,6 +25,7 @@ from elastic_daemon.frontend.requests.availability import describe_send_failure
 from elastic_daemon.frontend.requests.disaggregated import RemotePrefillGuard
 from elastic_daemon.frontend.requests.ledger import Ledger, LedgerEntry, MigrationSummary
 from elastic_daemon.frontend.requests.load_sampler import LoadSampler
+from elastic_daemon.frontend.requests.non_finite import NonFiniteRetries
 from elastic_daemon.frontend.requests.rebalance import (
     MAX_MOVES_PER_PASS,
     MAX_RESTORE_WAIT_S,
@@ -38,7 +39,7 @@ from elastic_daemon.frontend.requests.rebalance import (
 from elastic_daemon.frontend.requests.routing import RankCapacity
 from elastic_daemon.frontend.requests.validation import wrap_seed
 from elastic_daemon.kv_pool.limits import MIN_TOKENS
-from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, RANK_LOST, REBALANCED
+from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, NON_FINITE, RANK_LOST, REBALANCED
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.kv_transfer.connectors import safe_lease_s, uses_remote_kv
 from elastic_daemon.vllm_compat.multimodal import get_placeholder_token_ids
@@ -47,8 +48,10 @@ from elastic_daemon.vllm_compat.resume_request import (
     make_resume_params,
     strip_prefill_results,
     strip_resume_tokens,
+    without_cached_blocks,
     without_remote_blocks,
 )
+from elastic_daemon.wire.engine_ids import NON_FINITE_LOGITS
 from elastic_daemon.wire.frontend_messages import Membership
 
 log = structlog.get_logger(__name__)
@@ -82,6 +85,7 @@ class ElasticClient(ZmqEngineClient):
         self._drain: DrainState | None = None
         self._num_moves = 0
         self.ledger: Ledger[EngineCoreRequest] = Ledger(MIN_TOKENS)
+        self.non_finite = NonFiniteRetries(self.ledger, last_serial=time.monotonic_ns() // 1000)
         self._load_sampler = LoadSampler(self.ledger, lambda request: max(time.time() - request.arrival_time, 0.0))
         self.ignore_rank_header = False
         transfer = config.kv_transfer_config
@@ -135,8 +139,13 @@ class ElasticClient(ZmqEngineClient):
             self.ledger.loads[incarnation].capacity = _parse_capacity(ready_response, self.vllm_config)
         for incarnation in membership.ranks:
             self.ledger.loads[incarnation].pool_nodes = membership.pool_nodes.get(incarnation, ())
+        is_new_generation = membership.cache_generation != self._membership.cache_generation
         self._set_membership(membership)
         given_up, culprits = self._on_ranks_lost(gone) if gone else ((), ())
+        if is_new_generation:
+            self.ledger.on_caches_dropped()
+            self.non_finite.on_repair()
+        self.non_finite.repeat_check_request()  # the epoch or the supervisor may be new
         if not membership.serving:
             return MembershipResult(given_up=given_up, crash_culprits=culprits)
         is_new_epoch = membership.epoch != self._served_epoch
@@ -169,6 +178,7 @@ class ElasticClient(ZmqEngineClient):
     def _on_ranks_lost(self, incarnations: set[int]) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Orphan the lost ranks' requests. Return those that are given up, and those known to have crashed a rank."""
         migration = self.ledger.orphan_requests(incarnations)
+        self.non_finite.on_ranks_lost()
         culprits = self._apply_early_exits(incarnations)
         self.observer.on_requests_end(migration.given_up + culprits, GIVEN_UP)
         self.observer.on_attempts_end(migration.moved, RANK_LOST)
@@ -267,6 +277,12 @@ class ElasticClient(ZmqEngineClient):
         if culprit is None:
             self._retry_orphans()
         return culprit
+
+    def on_check_finished(self, serial: int) -> list[str]:
+        """Retry the requests that waited for this check. Return those that overflow, which the caller must fail."""
+        overflowing = self.non_finite.on_check_finished(serial)
+        self._retry_orphans()
+        return overflowing
 
     def _retry_orphans(self) -> None:
         """Readmit suspects, which may have been waiting for another suspect to finish or to get tokens."""
@@ -407,6 +423,10 @@ class ElasticClient(ZmqEngineClient):
         """
         ledger, observer = self.ledger, self.observer
         attempt_id, tokens, finished = output.request_id, output.new_token_ids, output.finished
+        # A client's stop string is a stop reason too.
+        if output.finish_reason == FinishReason.ERROR and output.stop_reason == NON_FINITE_LOGITS:
+            self._on_non_finite_logits(attempt_id, incarnation, now)
+            return False
         entry = ledger.record_tokens(attempt_id, incarnation, tokens, finished)
         if entry is None:
             if not finished and not ledger.is_attempt_active(attempt_id):
@@ -430,6 +450,14 @@ class ElasticClient(ZmqEngineClient):
                 self._load_sampler.on_first_token(entry, now)
         observer.on_output(output, now)
         return True
+
+    def _on_non_finite_logits(self, attempt_id: str, incarnation: int, now: float) -> None:
+        entry = self.ledger.attempts.get(attempt_id)
+        if entry is not None and entry.owner == incarnation:
+            rank, tokens = self._membership.ranks[incarnation], len(entry.output_token_ids)
+            log.info("request_suspended", request=entry.request_id, rank=rank, tokens=tokens)
+            self.observer.on_attempts_end((entry.request_id,), NON_FINITE)
+            self.non_finite.on_non_finite(entry, now)
 
 
 def _parse_capacity(ready_response: str, config: VllmConfig) -> RankCapacity | None:
@@ -466,4 +494,6 @@ def _build_attempt(entry: LedgerEntry[EngineCoreRequest]) -> EngineCoreRequest:
     request.sampling_params = without_remote_blocks(request.sampling_params)  # the last owner may have consumed them
     if request.sampling_params is not None and entry.output_token_ids:
         request.sampling_params = make_resume_params(request.sampling_params, entry.output_token_ids)
+    if request.sampling_params is not None and entry.has_strike:
+        request.sampling_params = without_cached_blocks(request.sampling_params)
     return request

@@ -13,12 +13,12 @@ from elastic_daemon.wire.frontend_messages import Membership
 
 
 class NotServedError(GracefulHTTPError):
-    """A request timed out while held, or was given up. vLLM's exception handlers turn this into a 503."""
+    """A request timed out while held, or was given up. vLLM's exception handlers respond with `status`."""
 
     MESSAGE_PREFIX = "this request could not be served: "
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(self.MESSAGE_PREFIX + reason, HTTPStatus.SERVICE_UNAVAILABLE)
+    def __init__(self, reason: str, status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE) -> None:
+        super().__init__(self.MESSAGE_PREFIX + reason, status)
         self.reason = reason
 
 

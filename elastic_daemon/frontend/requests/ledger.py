@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count, islice
 from operator import attrgetter
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from elastic_daemon.frontend.requests.prefix_index import PrefixIndex, PrefixKeys, match_prefix
 from elastic_daemon.frontend.requests.routing import RESTORE_SPEEDUP, RankLoads
@@ -43,7 +43,17 @@ TOKENS_TO_CLEAR_SUSPICION = 2
 ISOLATION_ROUNDS = 4
 """Each rank runs just enough suspects at once to try all of them in this many rounds."""
 
+TOKENS_TO_CLEAR_STRIKE = 16
+"""An overflow repeats at about the same position. Non-finite logits this many tokens later have another cause."""
+
 _QUEUE_KEY = attrgetter("queue_key")
+
+
+class Strike(NamedTuple):
+    """`incarnation` computed non-finite logits after `num_output_tokens`, and a check found no corruption."""
+
+    incarnation: int
+    num_output_tokens: int
 
 
 @dataclass(slots=True)
@@ -79,6 +89,13 @@ class LedgerEntry(Generic[R]):
     pool_nodes: frozenset[str] = frozenset()  # the nodes whose KV pool has blocks from its earlier owners
     is_restoring: bool = False  # its owner is expected to load it from the KV pool, and has delivered no token yet
     moved_from: int | None = None  # the lost or draining incarnation that it left, until its next token
+    strike: Strike | None = None
+
+    @property
+    def has_strike(self) -> bool:
+        """True until it is well past its last strike. Meanwhile, its attempts avoid that rank and all cached blocks."""
+        strike = self.strike
+        return strike is not None and len(self.output_token_ids) < strike.num_output_tokens + TOKENS_TO_CLEAR_STRIKE
 
     @property
     def num_tokens(self) -> int:
@@ -108,6 +125,7 @@ class Ledger(Generic[R]):
         self._entries: dict[str, LedgerEntry[R]] = {}
         self.attempts: dict[str, LedgerEntry[R]] = {}
         """The active attempts by id. Public, because a method call per token would be too slow."""
+        self._suspended: set[str] = set()  # requests without an owner that must not get one yet
         self.loads = RankLoads()
         self._queues: defaultdict[int, list[LedgerEntry[R]]] = defaultdict(list)  # by owner, sorted by `queue_key`
         self._admission_counter = count()
@@ -123,6 +141,10 @@ class Ledger(Generic[R]):
     def num_resuming(self) -> int:
         """The number of requests that left a lost or draining rank, and have had no token since."""
         return sum(entry.moved_from is not None for entry in self._entries.values())
+
+    @property
+    def num_suspended(self) -> int:
+        return len(self._suspended)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -175,10 +197,11 @@ class Ledger(Generic[R]):
         self.attempts[entry.attempt_id] = entry
         load, entry.num_cached_tokens = self.loads[owner], 0
         if entry.prefix is not None:  # index the prompt at once: the rank will have it before it runs a later request
-            entry.num_cached_tokens = match_prefix(entry.prefix, {owner: load.prefixes}).tokens
+            if not entry.has_strike:
+                entry.num_cached_tokens = match_prefix(entry.prefix, {owner: load.prefixes}).tokens
             entry.added_keys = load.cache_prefix(entry.prefix)
         # Without an output token, it is unknown how far the prefill got.
-        entry.is_restoring = bool(entry.output_token_ids) and load.is_on(entry.pool_nodes)
+        entry.is_restoring = bool(entry.output_token_ids) and load.is_on(entry.pool_nodes) and not entry.has_strike
         if entry.is_restoring:
             entry.num_cached_tokens = entry.num_tokens - (entry.num_tokens - entry.num_cached_tokens) // RESTORE_SPEEDUP
         self._update_load(entry, owner, 1)
@@ -203,9 +226,19 @@ class Ledger(Generic[R]):
             if entry.owner == incarnation and entry.prefix is not None:
                 entry.added_keys = load.cache_prefix(entry.prefix)
 
+    def on_caches_dropped(self) -> None:
+        """Forget the cached prefixes of all ranks, and the blocks in the KV pool."""
+        for incarnation in self.loads:
+            self.on_prefix_cache_reset(incarnation)
+        for entry in self._entries.values():
+            entry.pool_nodes, entry.is_restoring = frozenset(), False
+
     def route(self, entry: LedgerEntry[R], targets: Sequence[int]) -> int:
         """Return the best of `targets` for a request that moves."""
         request = entry.num_tokens, bool(entry.output_token_ids), entry.lora_id
+        if entry.strike is not None and entry.has_strike:
+            others = [target for target in targets if target != entry.strike.incarnation]
+            return self.loads.pick_least_loaded(others or targets, *request)
         if nodes := self._find_pool_nodes(entry):
             targets = self.loads.prefer_nodes(targets, nodes, *request)
         return self.loads.route(targets, *request, entry.prefix)
@@ -292,6 +325,7 @@ class Ledger(Generic[R]):
         """Remove a finished or aborted request, and return its entry if it exists."""
         entry = self._entries.pop(request_id, None)
         if entry is not None:
+            self._suspended.discard(request_id)
             self._finished_tokens += len(entry.output_token_ids)
             if entry.owner is not None:
                 self._unassign(entry)
@@ -372,6 +406,19 @@ class Ledger(Generic[R]):
         self._unassign(entry)
         entry.owner, entry.fast_path, entry.pinned, entry.is_restoring = None, False, False, False
 
+    def suspend(self, entry: LedgerEntry[R]) -> None:
+        """Keep a request without an owner until `unsuspend`. Its owner has ended the attempt and evicted its blocks."""
+        assert entry.owner is not None
+        prefixes, prefix, entry.prefix = self.loads[entry.owner].prefixes, entry.prefix, None  # do not index its output
+        prefixes.discard(entry.added_keys)
+        self._orphan(entry)
+        entry.prefix, entry.pool_nodes, entry.moved_from = prefix, frozenset(), None
+        self._suspended.add(entry.request_id)
+
+    def unsuspend(self, entry: LedgerEntry[R]) -> None:
+        """Make a suspended request an orphan."""
+        self._suspended.remove(entry.request_id)
+
     def move(self, entry: LedgerEntry[R], owner: int) -> None:
         """Move a request from a live incarnation to `owner`, and pin it there."""
         self._orphan(entry)
@@ -379,12 +426,12 @@ class Ledger(Generic[R]):
         self.start_attempt(entry.request_id, owner).pinned = True
 
     def orphans(self) -> list[str]:
-        """Return the requests without an owner, oldest first."""
-        return [rid for rid, entry in self._entries.items() if entry.owner is None]
+        """Return the requests that need an owner, oldest first."""
+        return [rid for rid, entry in self._entries.items() if entry.owner is None and rid not in self._suspended]
 
     @property
     def has_orphans(self) -> bool:
-        return len(self._entries) > len(self.attempts)
+        return len(self._entries) > len(self.attempts) + len(self._suspended)
 
     def assign_orphans(self, targets: Sequence[int]) -> list[str]:
         """Assign orphans to the best `targets`, and return the assigned ids in sending order.
@@ -419,6 +466,7 @@ class Ledger(Generic[R]):
         entry = self._entries[request_id]
         assert entry.owner is None, "only an orphan can be adopted"
         entry.num_resumed_tokens = len(entry.output_token_ids)
+        entry.pinned = entry.has_strike  # rebalancing could return it to the rank that it avoids
         entry.attempts += 1
         entry.attempt_id = retry_attempt_id(request_id, entry.attempts)
         self._assign(entry, owner)

@@ -80,7 +80,7 @@ class LoadSampler(Generic[R]):
         return p.LoadSampled(
             ranks=len(loads),
             batch_slots=min(batch_slots),
-            requests=len(ledger) + held,
+            requests=len(ledger) - ledger.num_suspended + held,
             running=running,
             queued=min(waiting, self._count_overdue(now)) if waiting > 0 else 0,
             refused=new_refusals if now >= self._settled_at else 0,
