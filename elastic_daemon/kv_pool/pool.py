@@ -31,11 +31,6 @@ from elastic_daemon.kv_pool.segment import (
 EMPTY = Entry(b"", 0, 0, 0)
 
 
-def stored_key(key: bytes) -> bytes:
-    """Give keys one length, whichever hash function vLLM uses."""
-    return hashlib.sha256(key).digest()
-
-
 class PeerIndex:
     """A copy of another segment's index, with a hash table that is updated only for the rows that changed."""
 
@@ -71,6 +66,7 @@ class Pool:
         self._table = SlotTable(0)
         self._peers: dict[str, PeerIndex] = {}
         self._epoch = current_epoch(directory)
+        self._key_prefix = b""
         # A random start keeps a location from verifying in a later file of the same name.
         self._generations = itertools.count(secrets.randbits(62))
 
@@ -89,6 +85,12 @@ class Pool:
         if self._segment is not None:
             self._segment.close()
         self._segment, self._table = None, SlotTable(0)
+
+    def set_cache_generation(self, generation: int) -> None:
+        """Use only the blocks of this generation. It is part of their keys, so it holds wherever they are copied."""
+        if (prefix := b"generation %d:" % generation if generation else b"") != self._key_prefix:
+            self._key_prefix = prefix
+            self._remove_all()
 
     def refresh(self) -> None:
         """See the segments and blocks that peers have added or removed. Call it before a request's lookups."""
@@ -109,7 +111,7 @@ class Pool:
 
     def find(self, key: bytes) -> Location | None:
         """Return where a block was published, without I/O. Only reading it shows whether it is still there."""
-        key = stored_key(key)
+        key = self._stored_key(key)
         if (block := self._table.blocks.get(key)) is not None and block.written:
             return Location(self._name, block.slot, block.generation, key)
         for name, peer in self._peers.items():
@@ -119,7 +121,7 @@ class Pool:
 
     def hold(self, request: str, keys: Iterable[bytes]) -> None:
         """Keep those of a running request's blocks that this segment has, in preference to others, until `release`."""
-        for key in map(stored_key, keys):
+        for key in map(self._stored_key, keys):
             if key in self._table.blocks and self._table.hold(request, key):
                 self._write_entry(key)
 
@@ -137,7 +139,7 @@ class Pool:
         self.hold(request, keys)
         reserved = {}
         for position, key in sorted(zip(positions, keys, strict=True)):
-            if (stored := stored_key(key)) in self._table.blocks:
+            if (stored := self._stored_key(key)) in self._table.blocks:
                 continue
             if (block := self._table.allocate(request, stored, position)) is None:
                 break
@@ -169,8 +171,15 @@ class Pool:
     def _follow_epoch(self) -> None:
         if (epoch := current_epoch(self.directory)) != self._epoch:
             self._epoch = epoch
-            for key in list(self._table.blocks):
-                self._remove(key)
+            self._remove_all()
+
+    def _stored_key(self, key: bytes) -> bytes:
+        """Give keys one length, whichever hash function vLLM uses."""
+        return hashlib.sha256(self._key_prefix + key).digest()
+
+    def _remove_all(self) -> None:
+        for key in list(self._table.blocks):
+            self._remove(key)
 
     def _own(self, at: Location) -> Block | None:
         block = self._table.blocks.get(at.key)

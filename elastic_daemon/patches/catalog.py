@@ -210,6 +210,10 @@ _PATCHES = (
           "adapter slot, and the next step crashes the rank.",
           test="contract/rank/engine/test_schedulers.py", until="0.32", after=("scheduler.unwritten_blocks",)),
 
+    Patch("faults.wrong_arithmetic", f"{_MOE}.modular_kernel:FusedMoEExpertsModular.apply",
+          "Only on a request to `ELASTIC_FAULT_CORRUPT`: the MoE kernel returns wrong results, as on a faulty GPU.",
+          test="chaos/integrity/test_wrong_arithmetic.py", remove_when="the arithmetic audit is removed"),
+
     Patch("grammar.backend_per_request", f"{_GRAMMARS}.grammar_init",
           "vLLM uses the first request's grammar backend for all requests, so ranks could allow different tokens.",
           test="contract/rank/engine/test_resumed_grammars.py", until="0.32"),

@@ -7,11 +7,12 @@ import itertools
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple, cast
 
 from vllm.config import VllmConfig
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.interface import PauseState
@@ -23,8 +24,10 @@ from vllm.v1.core.single_type_kv_cache_manager import (
     FullAttentionManager,
     SlidingWindowManager,
 )
+from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.metrics.stats import PrefillStats, SchedulerStats
+from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon import patches
@@ -44,7 +47,10 @@ from elastic_daemon.rank.engine.structured_output import (
     tolerate_thread_exhaustion,
 )
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
+from elastic_daemon.rank.integrity.logits_guard import get_non_finite_req_ids
+from elastic_daemon.rank.integrity.tainted_blocks import TaintedBlocks
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.resume_request import (
     get_resume_tokens,
@@ -52,7 +58,7 @@ from elastic_daemon.vllm_compat.resume_request import (
     save_output_tokens,
     wants_prompt_logprobs,
 )
-from elastic_daemon.wire.engine_ids import is_retry_attempt
+from elastic_daemon.wire.engine_ids import NON_FINITE_LOGITS, is_retry_attempt
 
 APPEND_ONLY_MANAGERS = (FullAttentionManager, SlidingWindowManager, ChunkedLocalAttentionManager)
 """Managers whose blocks a step only appends to. They never free a block that the last completed step still needs."""
@@ -102,6 +108,8 @@ class ElasticScheduler(_Base):
             self.vllm_config.device_config.device_type != "cpu" and not self.needs_kv_cache_zeroing
         )
         self._dirty_block_ids: set[int] = set()  # may hold NaN from aborted steps; sanitized until a step completes
+        self._tainted_blocks = TaintedBlocks(self.kv_cache_manager.block_pool)
+        self._cache_generation: int | None = None  # until the first regroup
         self._resuming_after_abort = False
         self._needs_reorder = False
         self._migrated_req_ids: set[str] = set()  # migrated to this rank and not scheduled yet
@@ -167,6 +175,7 @@ class ElasticScheduler(_Base):
             self._migrated_req_ids.difference_update(step.num_scheduled_tokens, step.finished_req_ids)
         self._in_flight_blocks[-1].update(copy.dst_block_id for copy in step.kv_cache_block_copies or ())
         self._in_flight_blocks[-1].update(VLLM.get_state_checkpoint_blocks(step))
+        self._in_flight_blocks[-1].update(self._tainted_blocks.on_step_scheduled(step, self._get_loading_block_ids))
         if self._dirty_block_ids:
             step.new_block_ids_to_zero = sorted(self._dirty_block_ids - self._get_loading_block_ids())
         if not self.running and self._keeps_blocks:
@@ -266,8 +275,9 @@ class ElasticScheduler(_Base):
             if last.request_id not in self._worker_req_ids:
                 self._reset_for_readmission(last)
 
-    def update_from_output(self, step: SchedulerOutput, *args: Any, **kwargs: Any) -> Any:
-        self._in_flight_blocks.popleft()
+    def update_from_output(self, step: SchedulerOutput, output: ModelRunnerOutput) -> dict[int, EngineCoreOutputs]:
+        ownerless = self._in_flight_blocks.popleft()
+        self._tainted_blocks.on_step_completed(step)
         self._dirty_block_ids.clear()
         timed, now = self._timed_steps.popleft(), time.monotonic()
         if step.total_num_scheduled_tokens:
@@ -275,7 +285,36 @@ class ElasticScheduler(_Base):
             self._prefill_budget.on_step(seconds, timed.prefill_tokens, limited=timed.limited)
         self._last_output_at = now
         with self.steps.scheduling():
-            return super().update_from_output(step, *args, **kwargs)
+            non_finite = get_non_finite_req_ids(output)
+            ended = self._end_non_finite_requests(non_finite, output, ownerless) if non_finite else ()
+            outputs: dict[int, EngineCoreOutputs] = super().update_from_output(step, output)
+        for request in ended:
+            error = EngineCoreOutput(
+                request.request_id,
+                [],
+                finish_reason=FinishReason.ERROR,
+                stop_reason=NON_FINITE_LOGITS,
+                events=request.take_events(),
+                trace_headers=request.trace_headers,
+            )
+            outputs.setdefault(request.client_index, EngineCoreOutputs()).outputs.append(error)
+        return outputs
+
+    def _end_non_finite_requests(
+        self, req_ids: Collection[str], output: ModelRunnerOutput, ownerless: set[int]
+    ) -> list[Request]:
+        """Taint the blocks of requests with non-finite logits, and end those that sampled from them.
+
+        A prompt's earlier chunks sample nothing. If their NaN has reached the KV cache, the last chunk shows it again.
+        """
+        tainted = ownerless.union(*self._in_flight_blocks)  # a request may have been aborted or preempted meanwhile
+        for req_id in self.requests.keys() & req_ids:
+            tainted.update(*self.kv_cache_manager.get_block_ids(req_id))
+        sampled = zip(output.req_ids, output.sampled_token_ids, strict=True)
+        failed = [req_id for req_id, tokens in sampled if tokens and req_id in req_ids]
+        ended: list[Request] = super().finish_requests(failed, RequestStatus.FINISHED_ERROR)
+        self._tainted_blocks.add(tainted)  # last: freeing a request can put its recurrent state into the cache
+        return ended
 
     def _free_request_blocks(self, request: Request) -> None:
         if request.num_in_flight_tokens > 0 and self._in_flight_blocks:
@@ -315,6 +354,7 @@ class ElasticScheduler(_Base):
                 self._preempt_for_recompute(request)
         # Evict last: a preempted request puts its initial recurrent state into the cache, even an invalid one.
         self.kv_cache_manager.evict_blocks(aborted)
+        self._tainted_blocks.on_steps_aborted()
         for request in self.requests.values():
             self._reset_for_readmission(request)
         self.reset_encoder_cache()  # it lists inputs that an aborted step should have encoded
@@ -322,6 +362,34 @@ class ElasticScheduler(_Base):
         self.finished_req_ids.clear()
         self.reset_preempted_req_ids.clear()
         return len(self.requests)
+
+    def set_cache_generation(self, generation: int) -> bool:
+        """Drop everything that was computed in another generation, because corrupted weights may have computed it.
+
+        Call it while parked. Return True if the worker must now drop its requests, which recompute from their tokens.
+        Blocks that are lent to another server stay as they are: a reader cannot be told, and would accept any content.
+        """
+        previous, self._cache_generation = self._cache_generation, generation
+        if isinstance(self.connector, PoolConnector):
+            self.connector.set_cache_generation(generation)
+        if previous in (None, generation):
+            return False
+        self.roll_back_steps()
+        for request in reversed(tuple(self.kv_holding_waiting)):
+            if request.status == RequestStatus.WAITING_FOR_REMOTE_KVS:
+                # The read cannot be cancelled, and extends a local prefix. vLLM frees the blocks of a failed one.
+                self.failed_recving_kv_req_ids.add(request.request_id)
+                request.num_computed_tokens = 0
+            else:
+                self.kv_holding_waiting.remove_request(request)
+                self._preempt_for_recompute(request)
+                self._reset_for_readmission(request)
+        self.reset_preempted_req_ids.clear()
+        self.reset_prefix_cache()  # fails while a transfer holds blocks, which are then evicted one by one below
+        if isinstance(self.connector, OffloadingConnector) and not isinstance(self.connector, PoolConnector):
+            self.reset_connector_cache()
+        self._tainted_blocks.add(range(self.kv_cache_config.num_blocks))
+        return True
 
     def _preempt_for_recompute(self, request: Request) -> None:
         request.status = RequestStatus.RUNNING

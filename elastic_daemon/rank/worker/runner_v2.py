@@ -13,11 +13,16 @@ from vllm.v1.worker.gpu.spec_decode.speculator import DraftModelSpeculator
 
 from elastic_daemon.patches.spec_decode import patch_speculator
 from elastic_daemon.rank.cuda_graphs.manager import ElasticCudaGraphManager
+from elastic_daemon.rank.integrity.logits_guard import LogitsGuard
+from elastic_daemon.rank.integrity.tainted_blocks import get_tainted_block_ids, zero_blocks
 from elastic_daemon.rank.worker.base import ElasticModelRunner
 from elastic_daemon.vllm_compat.overrides import override_attrs
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 
 class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
+    logits_guard: LogitsGuard | None = None
+
     @property
     def _has_draft_model(self) -> bool:
         return isinstance(self.speculator, DraftModelSpeculator)
@@ -39,6 +44,8 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         with override_attrs(self.parallel_config, enable_eplb=False):  # ElasticEplbState replaces vLLM's EPLB
             super().load_model(model=model)
         self.init_expert_state()
+        if get_rank_plan(self.vllm_config).integrity_checks:
+            self.logits_guard = LogitsGuard(model)
         self.eplb._has_registered_models = True
         if self._has_draft_model:
             self.speculator.set_eplb_state(self.eplb_state)
@@ -53,8 +60,11 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
 
         Before 0.36, vLLM only waits afterwards, so later requests would load zeros. Waiting twice is harmless.
         """
-        if (step.new_block_ids_to_zero or step.kv_cache_block_copies) and has_kv_transfer_group():
+        tainted = get_tainted_block_ids(step)
+        if (tainted or step.new_block_ids_to_zero or step.kv_cache_block_copies) and has_kv_transfer_group():
             get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
+        if tainted:
+            zero_blocks(self.kv_caches, self.kv_cache_config.num_blocks, tainted)
         super().update_requests(step)
 
     def sample_tokens(self, grammar_output: Any) -> Any:
@@ -62,20 +72,25 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
 
         Drafting has collectives and writes to the same blocks, so the step can still be aborted until then.
         """
+        step, guard = self.execute_model_state, self.logits_guard
+        if guard is not None:
+            guard.begin_step()
         output = super().sample_tokens(grammar_output)
         if output is not None and self._has_draft_model and self.parallel_config.enable_eplb:
             self.output_copy_stream.wait_stream(self.main_stream)
             output.copy_event.record(self.output_copy_stream)
-        return output
+        if guard is None or step is None:
+            return output
+        return guard.end_step(output, step.input_batch.num_draft_tokens_per_req)
 
     def sample(self, *args: Any, **kwargs: Any) -> Any:
         """Clamp sampled ids to the vocabulary, because an already queued step may look them up.
 
         NaN logits can yield an invalid id, which would destroy the CUDA context. They come from aborted steps. A rank
-        without peers has none, but its drafter is equally exposed to a NaN from the model itself.
+        without peers has none, but must survive a NaN from the model itself if it drafts tokens or checks its logits.
         """
         sampled = super().sample(*args, **kwargs)
-        if self.parallel_config.enable_eplb or self.speculator is not None:
+        if self.parallel_config.enable_eplb or self.speculator is not None or self.logits_guard is not None:
             sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
         return sampled
 

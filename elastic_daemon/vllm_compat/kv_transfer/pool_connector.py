@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final, cast
 
 import structlog
@@ -132,8 +132,10 @@ class PoolConnector(ElasticOffloadingConnector):
         """Return how much `on_step_completed` is about to copy."""
         return self._saver.count_due_blocks() * self._block_bytes
 
-    def on_step_completed(self) -> None:
+    def on_step_completed(self, non_finite_req_ids: Collection[str] = ()) -> None:
         """Store the blocks that the oldest step in flight has filled. Call it once per step, after the fence check."""
+        for req_id in non_finite_req_ids:
+            self._saver.stop_saving(req_id)
         self._saver.on_step_completed(self._write_blocks)
 
     def _write_blocks(self, copies: list[BlockCopy]) -> bool:
@@ -169,6 +171,9 @@ class PoolConnector(ElasticOffloadingConnector):
         super().on_steps_aborted()
         self._saver.on_steps_aborted()
         self._manager.loads.clear()
+
+    def set_cache_generation(self, generation: int) -> None:
+        self._manager.pool.set_cache_generation(generation)
 
     def reset_cache(self) -> bool:
         """Drop all blocks of the node, including those of dead ranks."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -49,6 +50,11 @@ class BlockSaver:
     def remove(self, req_id: str) -> None:
         if (progress := self._progress.pop(req_id, None)) is not None and progress.due_at > self._min_tokens:
             self._pool.release(req_id)
+
+    def stop_saving(self, req_id: str) -> None:
+        """Store no more blocks of a request, including those of the steps in flight."""
+        if (progress := self._progress.get(req_id)) is not None:
+            progress.due_at = sys.maxsize
 
     def count_tokens(self) -> tuple[int, int]:
         """Return how many tokens of the requests that use the pool are stored, and how many are computed."""

@@ -10,9 +10,12 @@ from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 
 from elastic_daemon.patches import runner_v1
+from elastic_daemon.rank.integrity.logits_guard import LogitsGuard
+from elastic_daemon.rank.integrity.tainted_blocks import get_tainted_block_ids, zero_blocks
 from elastic_daemon.rank.worker.base import ElasticModelRunner
 from elastic_daemon.rank.worker.runner_v1 import seeds
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import NoTransfers
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 
 class ElasticRunnerV1(ElasticModelRunner):
@@ -25,6 +28,9 @@ class ElasticRunnerV1(ElasticModelRunner):
     is_token_ids: Any
     inputs_embeds: Any
     mamba_state_idx: dict[str, int]
+    kv_caches: list[torch.Tensor]
+    kv_cache_config: Any
+    logits_guard: LogitsGuard | None = None
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
         runner_v1.install()
@@ -38,6 +44,8 @@ class ElasticRunnerV1(ElasticModelRunner):
 
     def init_expert_state(self) -> None:
         super().init_expert_state()
+        if get_rank_plan(self.vllm_config).integrity_checks:
+            self.logits_guard = LogitsGuard(self._loaded_models.models[0])
         if hasattr(self, "drafter"):
             self.drafter.eplb_state = self.eplb_state
 
@@ -47,6 +55,8 @@ class ElasticRunnerV1(ElasticModelRunner):
 
     def _update_states(self, scheduler_output: SchedulerOutput) -> Any:
         """Also advance the generator of a resumed request with a seed past its existing output."""
+        if tainted := get_tainted_block_ids(scheduler_output):
+            zero_blocks(self.kv_caches, self.kv_cache_config.num_blocks, tainted)
         new = [request.req_id for request in scheduler_output.scheduled_new_reqs if request.req_id not in self.requests]
         corrections = super()._update_states(scheduler_output)  # type: ignore[misc]  # mixin
         config = self.model_config
@@ -55,6 +65,11 @@ class ElasticRunnerV1(ElasticModelRunner):
                 tokens = len(state.output_token_ids)
                 seeds.advance_generator(state.generator, tokens, config.get_vocab_size(), config.use_fp64_gumbel)
         return corrections
+
+    def execute_model(self, scheduler_output: SchedulerOutput, *args: Any, **kwargs: Any) -> Any:
+        if self.logits_guard is not None and scheduler_output.total_num_scheduled_tokens:
+            self.logits_guard.begin_step()
+        return super().execute_model(scheduler_output, *args, **kwargs)  # type: ignore[misc]  # mixin
 
     def maybe_get_kv_connector_output(self, scheduler_output: SchedulerOutput, *args: Any, **kwargs: Any) -> Any:
         """Skip the connector in the steps that load nothing from the KV pool, which are nearly all."""
@@ -83,9 +98,13 @@ class ElasticRunnerV1(ElasticModelRunner):
 
         vLLM also samples after each prefill chunk and then rewinds the generator, which raises on CPU.
         """
-        mask = self.discard_request_mask.np[: self.input_batch.num_reqs]
+        step, mask = self.execute_model_state, self.discard_request_mask.np[: self.input_batch.num_reqs]
         with seeds.detach_generators(self.input_batch.generators, mask.nonzero()[0].tolist()):
-            return super().sample_tokens(grammar_output)
+            output = super().sample_tokens(grammar_output)
+        if self.logits_guard is None or step is None:
+            return output
+        drafts = step.spec_decode_metadata
+        return self.logits_guard.end_step(output, None if drafts is None else drafts.num_draft_tokens)
 
     def _sample(self, logits: torch.Tensor | None, spec_decode_metadata: Any) -> Any:
         with runner_v1.requested_logprobs(self.sampler, self.input_batch):

@@ -1,0 +1,92 @@
+"""Finds the requests of a step whose logits are NaN or infinite. The scheduler ends them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from vllm.lora.layers import LogitsProcessorWithLoRA
+from vllm.model_executor.layers.logits_processor import LogitsProcessor
+from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
+
+OUTPUT_FIELD = "non_finite_req_ids"
+
+
+def get_non_finite_req_ids(output: ModelRunnerOutput) -> Collection[str]:
+    """Return the requests with non-finite logits in a step, including those that sampled no token."""
+    return getattr(output, OUTPUT_FIELD, ())
+
+
+class LogitsGuard:
+    """Sums each row of logits, because the sum is finite only if all of the row is.
+
+    It reads the output of the model's `LogitsProcessor`, before the model or the sampler masks tokens with minus
+    infinity. Draft models are not checked: the target model verifies their tokens.
+    """
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self.non_finite_req_ids: Collection[str] = ()
+        """Of the last step whose output was read."""
+        self._in_step = False
+        self._sums: torch.Tensor | None = None
+        for module in model.modules():
+            if isinstance(module, LogitsProcessor | LogitsProcessorWithLoRA):
+                module.register_forward_hook(self._on_logits)
+
+    def begin_step(self) -> None:
+        """Treat the next logits as those to sample from, and any later ones as those of prompt logprobs."""
+        self._in_step, self._sums = True, None
+
+    def _on_logits(self, _module: torch.nn.Module, _args: Any, logits: torch.Tensor) -> None:
+        if not self._in_step:
+            return
+        sums = logits.sum(-1, dtype=torch.float32 if logits.dtype == torch.float16 else None)  # which would overflow
+        if self._sums is not None:
+            logits += sums.unsqueeze(-1) * 0  # makes a bad row all NaN, so that each of its logprobs shows it
+        elif not sums.is_cpu:
+            self._sums = sums.to("cpu", non_blocking=True)  # on the step's stream, so it arrives before the tokens
+        else:
+            self._sums = sums
+            if not math.isfinite(sum(sums.tolist())):
+                logits.nan_to_num_(0, 0, 0)  # for the sampler. On a GPU, the runner clamps the sampled ids instead
+
+    def end_step(self, output: Any, num_draft_tokens: Sequence[int] | None) -> Any:
+        """Add the result to a runner's output, once that is ready. Each request has a row, and one per draft token."""
+        sums, self._sums, self._in_step = self._sums, None, False
+        if sums is None:
+            return output
+        if isinstance(output, AsyncModelRunnerOutput):
+            return _CheckedOutput(output, lambda ready: self._check(ready, sums, num_draft_tokens))
+        return self._check(output, sums, num_draft_tokens)
+
+    def _check(
+        self, output: ModelRunnerOutput, sums: torch.Tensor, num_draft_tokens: Sequence[int] | None
+    ) -> ModelRunnerOutput:
+        found: set[str] = set()
+        if not math.isfinite(sum(rows := sums.tolist())):
+            owners = np.repeat(output.req_ids, 1 if num_draft_tokens is None else np.add(num_draft_tokens, 1)).tolist()
+            found.update(req_id for req_id, row in zip(owners, rows, strict=True) if not math.isfinite(row))
+        if output.prompt_logprobs_dict or output.prompt_token_id_logprobs_dict:
+            found.update(req_id for req_id, logprobs in _iter_prompt_logprobs(output) if logprobs.isnan().any())
+        self.non_finite_req_ids = found
+        setattr(output, OUTPUT_FIELD, found)
+        return output
+
+
+def _iter_prompt_logprobs(output: ModelRunnerOutput) -> Iterator[tuple[str, torch.Tensor]]:
+    yield from ((req_id, top.logprobs) for req_id, top in output.prompt_logprobs_dict.items() if top is not None)
+    yield from output.prompt_token_id_logprobs_dict.items()
+
+
+class _CheckedOutput(AsyncModelRunnerOutput):
+    def __init__(self, output: AsyncModelRunnerOutput, check: Callable[[ModelRunnerOutput], ModelRunnerOutput]) -> None:
+        self._output, self._check = output, check
+
+    def get_output(self) -> ModelRunnerOutput:
+        return self._check(self._output.get_output())
+
+    def get_kv_connector_output(self) -> Any:
+        return self._output.get_kv_connector_output()
