@@ -308,6 +308,7 @@ class Frontend:
                 protected_share=self._client.protected_share,
                 resuming=self._client.ledger.num_resuming,
                 load=load,
+                non_finite_logits=self._client.non_finite.pop_outcomes(),
             )
         )
 
