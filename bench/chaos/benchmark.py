@@ -2,8 +2,8 @@
 
 The daemon has four CPU ranks, a real watchdog and simulated GPUs. Every response is compared with the response to the
 same request before the first fault. Every request must complete, be canceled by its client, or be rejected with a
-reason. Meanwhile the KV pool's segments are damaged and deleted, and none may be left after the stop. A failure prints
-the seed that repeats the run.
+reason. Meanwhile the KV pool's segments are damaged and deleted, and none may be left after the stop. No weight is
+damaged, so any alarm of the integrity checks fails the run. A failure prints the seed that repeats the run.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from bench.lib.deployment import (
     run_with_daemon,
     wait_until_serving,
 )
+from bench.lib.log_errors import INTEGRITY_ALARMS
 from bench.lib.report import Report, count_table, run_benchmark
 from bench.lib.request_kinds import (
     LONG_KINDS,
@@ -67,6 +68,8 @@ AUTOSCALE_FLAGS = (
     *("--autoscale", "on", "--autoscale-min-ranks", str(RANKS - 1), "--max-ranks", str(RANKS + 1)),
     *("--autoscale-down-window", "2", "--max-num-seqs", "2"),
 )
+ADAPTER_KINDS = ("greedy", "logprobs", "chat", "long prompt")
+"""The kinds of requests that are also sent to each LoRA adapter."""
 LOAD_PHASE_S = 15.0
 """With autoscaling, all clients but one pause in every other phase."""
 SDK_ERRORS = (openai.OpenAIError, anthropic.AnthropicError)
@@ -96,6 +99,7 @@ class ChaosReport(Report):
     autoscale: bool = False
     autoscale_decisions: int = 0
     accounts: RequestCounts = field(default_factory=RequestCounts)
+    kinds: int = 0  # of requests
     by_kind: dict[str, int] = field(default_factory=dict)  # completed requests
     faults: dict[str, int] = field(default_factory=dict)
     moved_tokens: dict[str, int] = field(default_factory=dict)  # restored from the KV pool, and recomputed
@@ -120,7 +124,7 @@ class ChaosReport(Report):
 
     def tables(self) -> list[Table | str]:
         tables = count_table("requests", vars(self.accounts).items()), count_table("faults", self.faults.items())
-        kinds = f"{len(self.by_kind)} of {len(REQUEST_KINDS) + len(LONG_KINDS)} kinds of requests completed"
+        kinds = f"{len(self.by_kind)} of {self.kinds} kinds of requests completed"
         decisions = [f"{self.autoscale_decisions} autoscaling decisions"] if self.autoscale else []
         return [*tables, count_table("tokens of moved requests", self.moved_tokens.items()), kinds, *decisions]
 
@@ -224,6 +228,8 @@ async def run_chaos(report: ChaosReport, num_clients: int, kinds: Sequence[Reque
         finally:
             await cancel_tasks(*tasks, *monitors)
         report.problems += faults.errors
+        alarms = [event for event in feed.since(0) if event["event"] in INTEGRITY_ALARMS]  # a full disk loses log lines
+        report.problems += [f"a false alarm: {json.dumps(event)[:MAX_EVENT_CHARS]}" for event in alarms]
         report.autoscale_decisions = sum(event["event"] == "autoscale_decided" for event in feed.since(0))
         report.kv_pool_dir = str(find_pool(daemon))
         if report.blows:
@@ -275,6 +281,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--autoscale", action="store_true", help="vary the load, and let the group follow it")
     parser.add_argument("--drafting", metavar="JSON", help="vLLM's --speculative-config; omits seeded requests")
+    parser.add_argument("--lora", type=Path, nargs="+", default=[], metavar="DIR", help="also request these adapters")
     add_count(parser, "--tensor-parallel-size", 1, "TP workers per rank", "T")
     add_serve_args(parser)
     return parser
@@ -289,6 +296,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         if kind.supports_spec_decode or not args.drafting
     ]
     flags = [*FREQUENT_FAULTS_FLAGS, *SERVE_FLAGS, *EPLB_FLAGS]
+    if adapters := {f"adapter-{number}": path for number, path in enumerate(args.lora)}:
+        flags += ["--enable-lora", "--lora-modules", *(f"{name}={path}" for name, path in adapters.items())]
+        kinds += [replace(kind, adapter=name) for kind in kinds if kind.name in ADAPTER_KINDS for name in adapters]
     if args.drafting:
         flags += ["--speculative-config", args.drafting]
     if args.blows:
@@ -296,5 +306,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     if args.autoscale:
         flags += AUTOSCALE_FLAGS
     flags += ["--tensor-parallel-size", str(args.tensor_parallel_size), *args.serve_args]
+    report.kinds = len(kinds)
     os.environ.update(HANG_FAULT_ENV)
     return run_benchmark(report, run_and_stop(report, args.clients, kinds, flags), args.json)

@@ -1,8 +1,9 @@
-"""Finds bugs that a daemon survived. Clients do not notice them, so they only show in its log."""
+"""Finds bugs and false alarms that a daemon survived. Clients do not notice them, so they only show in its log."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 
 ERROR_EVENTS = ("supervisor_failed", "chore_failed", "task_failed", "control_thread_failed", "request_not_added")
 LIBRARY_ERROR_MESSAGES = (
@@ -12,11 +13,17 @@ LIBRARY_ERROR_MESSAGES = (
     "Exception in thread",
     "Exception in ASGI application",
 )
-ERROR_PATTERN = re.compile("|".join([*(f'"event": "{name}"' for name in ERROR_EVENTS), *LIBRARY_ERROR_MESSAGES]))
+INTEGRITY_ALARMS = ("corruption_detected", "audit_inconclusive", "non_finite_logits")
+"""Events that are false alarms, unless corruption was injected or a request overflows on purpose."""
 MAX_LINE_CHARS = 600
 
 
-def find_logged_errors(log: str) -> list[str]:
-    """Return the matched text and the end of each error line, where a traceback names its exception."""
-    matches = filter(None, map(ERROR_PATTERN.search, log.splitlines()))
+def find_logged_errors(log: str, expected: Collection[str] = ()) -> list[str]:
+    """Return the matched text and the end of each error line, where a traceback names its exception.
+
+    The events in `expected` are not errors.
+    """
+    events = (f'"event": "{name}"' for name in (*ERROR_EVENTS, *INTEGRITY_ALARMS) if name not in expected)
+    pattern = re.compile("|".join([*events, *LIBRARY_ERROR_MESSAGES]))
+    matches = filter(None, map(pattern.search, log.splitlines()))
     return [f"{match[0]} … {match.string[-MAX_LINE_CHARS:]}" for match in matches]

@@ -71,9 +71,10 @@ class RequestKind:
     fields: Mapping[str, Any]
     extra_body: Mapping[str, Any]  # vLLM's extensions, which the SDK does not know
     streamed: bool = False
+    adapter: str | None = None
 
     def __str__(self) -> str:
-        return f"{self.name}{', streamed' if self.streamed else ''}"
+        return ", ".join(filter(None, (self.name, self.adapter, "streamed" if self.streamed else None)))
 
     @property
     def supports_spec_decode(self) -> bool:
@@ -194,7 +195,10 @@ class SdkClients:
         }[kind.route]
         try:
             response = await route.create(
-                model=BUNDLED_NAME, stream=kind.streamed, extra_body=dict(kind.extra_body), **kind.fields
+                model=kind.adapter or BUNDLED_NAME,
+                stream=kind.streamed,
+                extra_body=dict(kind.extra_body),
+                **kind.fields,
             )
         except (openai.APIStatusError, anthropic.APIStatusError) as error:
             if error.status_code in (429, 503):

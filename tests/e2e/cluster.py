@@ -13,7 +13,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,10 +22,11 @@ from typing import Any
 import httpx
 from tokenizers import Tokenizer
 
-from bench.lib.log_errors import find_logged_errors
+from bench.lib.log_errors import INTEGRITY_ALARMS, find_logged_errors
 from bench.lib.process_stats import descendants
 from elastic_daemon.cli.drill.load import make_prompts
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.wire.corruption_fault import FAULT_VARIABLE
 from tests.e2e.service_manager import wait_until
 from tests.support import fork_server, proc
 from training.data import solve
@@ -72,6 +73,7 @@ class Cluster:
         stdout: int | None = None,
         warm: bool = True,
         free_port: bool = True,
+        alarms: Collection[str] | None = None,
     ) -> None:
         """Start `elastic-daemon serve` with `arguments`.
 
@@ -79,7 +81,10 @@ class Cluster:
             stdout: A file descriptor to log to, instead of the file `log_path`.
             warm: Start from the fork server instead of in a new interpreter.
             free_port: Listen on any free port, instead of the one in `arguments`.
+            alarms: The integrity alarms that the test provokes; any other fails it. By default all are expected if
+                `env` enables corruption faults, and otherwise none.
         """
+        self.alarms = alarms if alarms is not None else INTEGRITY_ALARMS if FAULT_VARIABLE in (env or {}) else ()
         self.runtime_dir = runtime_dir
         self.log_path = runtime_dir.with_suffix(".log")
         self._log = self.log_path.open("w")
@@ -115,7 +120,7 @@ class Cluster:
             error.add_note("\n".join(["the daemon's last warnings:", *warnings[-12:]]))
 
     def stop(self) -> None:
-        """Stop the daemon. Fail if its log shows an internal error, even one that it recovered from."""
+        """Stop the daemon. Fail if its log shows a false alarm, or an internal error, even one that it survived."""
         if self.process.poll() is None:
             self.process.terminate()
             try:
@@ -125,8 +130,8 @@ class Cluster:
                 self.process.wait()
         self._log.close()
         if sys.exc_info()[0] is None and self.log_path.exists():
-            defects = find_logged_errors(self.log_path.read_text())
-            assert not defects, "\n".join(["the daemon logged internal errors:", *defects[:5]])
+            defects = find_logged_errors(self.log_path.read_text(), self.alarms)
+            assert not defects, "\n".join(["the daemon logged internal errors or false alarms:", *defects[:5]])
 
     def wait_for_exit(self) -> tuple[int, str]:
         """Return the exit status and the log of a daemon that is expected to fail at startup."""
@@ -415,8 +420,11 @@ def assert_correct_output(
 
 
 @contextlib.contextmanager
-def under_load(cluster: Cluster, clients: int = 8) -> Iterator[None]:
-    """Keep clients streaming within this context, and assert on exit that every stream was correct."""
+def under_load(cluster: Cluster, clients: int = 8, *, may_differ: bool = False) -> Iterator[None]:
+    """Keep clients streaming within this context, and assert on exit that every stream was correct.
+
+    With `may_differ`, the streams only have to be complete.
+    """
     prompts = PROMPTS[:clients]
     stop, flowing = threading.Event(), threading.Event()
 
@@ -440,4 +448,7 @@ def under_load(cluster: Cluster, clients: int = 8) -> Iterator[None]:
             stop.set()
         results = loading.result()
     for got, want in zip(results, expected_streams(prompts), strict=True):
-        assert_same(got, [want] * len(got))
+        if may_differ:
+            assert {(seen.error, seen.usage) for seen in got} <= {(None, TOKENS)}
+        else:
+            assert_same(got, [want] * len(got))

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.support.lora_adapters import write_adapter
+
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(1800)]
 
 
@@ -17,3 +19,10 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.serial, pytest.ma
 )
 def test_every_request_ends_correctly_under_random_faults(arguments):
     assert subprocess.run([sys.executable, "-m", "bench.chaos", *arguments], check=False).returncode == 0
+
+
+def test_no_false_alarm_while_adapters_take_turns(tmp_path):
+    """The adapters share one slot, so its bytes keep changing."""
+    adapters = [str(write_adapter(tmp_path / str(seed), seed)) for seed in (1, 2)]
+    command = [sys.executable, "-m", "bench.chaos", "--minutes", "10", "--lora", *adapters]
+    assert subprocess.run(command, check=False).returncode == 0
