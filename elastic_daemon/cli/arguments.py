@@ -81,6 +81,7 @@ examples:
   elastic-daemon drill                                   the running daemon, or a temporary one
   elastic-daemon drill --kill 0,2 --at 40%               two ranks at once, after 40% of all tokens
   elastic-daemon drill --streams 32 --tokens 500 --at 2s --seed 7
+  elastic-daemon drill --fault corrupt --damage finite   overwrite a rank's weights in a temporary daemon
   elastic-daemon drill --url http://127.0.0.1:8000 --json > drill.json
   elastic-daemon drill --url https://gpu-host:8000 --cacert ca.pem
 The drill kills real processes, so run it on the daemon's node as the daemon's user. A temporary daemon has its own
@@ -333,19 +334,25 @@ def _add_operation_commands(commands: Subparsers[argparse.ArgumentParser]) -> No
 
 
 def _add_drill_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    drill = _add_command(commands, "drill", "kill a rank under load and compare the output", DRILL_EXAMPLES)
+    drill = _add_command(commands, "drill", "kill or corrupt a rank under load and compare the output", DRILL_EXAMPLES)
     drill.description = (
         "Stream completions twice, kill a rank during the second run, and compare the runs token by token.\n"
-        "Uses the daemon at --url or in --runtime-dir, or else starts a temporary one."
+        "Uses the daemon at --url or in --runtime-dir, or else starts a temporary one.\n"
+        "--fault corrupt damages the rank instead, always in a temporary daemon with integrity checks. Only streams\n"
+        "that run before finite damage is detected may then differ; with NaN, none may."
     )
     _add_connection_arguments(drill)
     add = drill.add_argument
     add("--streams", type=int, default=16, metavar="N", help="concurrent clients (default: %(default)s)")
     add("--tokens", type=int, default=200, metavar="N", help="tokens per stream (default: %(default)s)")
-    add("--kill", metavar="RANK[,RANK]", help="ranks to kill (default: a random active rank of this node)")
+    add("--fault", choices=["kill", "corrupt"], default="kill", help="what happens to the rank (default: %(default)s)")
+    add("--kill", metavar="RANK[,RANK]", help="ranks to kill or corrupt (default: a random active rank of this node)")
+    add("--damage", choices=["nan", "finite", "bit", "arithmetic"], help="the kind of corruption (default: nan)")
+    add("--target", choices=["expert", "dense"], help="the weights to corrupt (default: expert)")
     at_help = "seconds into the run (2s), or fraction of all tokens (0.4, 40%%; default: %(default)s)"
     add("--at", default="0.5", metavar="WHEN", help=at_help)
     add("--ranks", type=int, metavar="N", help="ranks of a temporary daemon (default: 4)")
+    add("--integrity-checks", choices=["on", "off"], help="the setting of a temporary daemon; --fault corrupt needs on")
     add("--seed", type=int, metavar="N", help="seed for choosing the rank (default: random, printed)")
     add("--json", action="store_true", help="print all results as JSON")
 

@@ -10,17 +10,15 @@ import random
 import signal
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
-from urllib.parse import urlsplit
 
-from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.console import make_console
+from elastic_daemon.cli.drill.corruption import run_corruption_drill
+from elastic_daemon.cli.drill.corruption_report import CorruptionResult, render_corruption_result
 from elastic_daemon.cli.drill.daemon import (
     POLL_INTERVAL_S,
     DaemonHandle,
     FaultInjector,
-    KillTrigger,
     ProgressDisplay,
     TemporaryDaemonError,
     attach_or_start,
@@ -29,6 +27,7 @@ from elastic_daemon.cli.drill.daemon import (
 )
 from elastic_daemon.cli.drill.load import make_prompts, run_streams, scheduling_probe
 from elastic_daemon.cli.drill.logprob_checks import measure_logprob_drift, measure_token_flips, record_baseline
+from elastic_daemon.cli.drill.options import DrillOptions
 from elastic_daemon.cli.drill.report import (
     STATUS_GONE,
     DrillResult,
@@ -37,6 +36,7 @@ from elastic_daemon.cli.drill.report import (
     StreamResult,
     compare_runs,
     render_result,
+    summarize_health,
 )
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
 from watchdog.system.terminal import print_error
@@ -45,50 +45,6 @@ SETTLE_TIMEOUT_S = 30.0
 WARM_UP_TOKENS = 16
 
 API_KEY_REQUIRED = "the daemon requires an API key: set ELASTIC_API_KEY"
-
-
-@dataclass(frozen=True)
-class DrillOptions:
-    """The command's arguments. An empty `kill` selects a random rank. `ranks` only applies to a temporary daemon."""
-
-    endpoint: DaemonEndpoint
-    streams: int
-    tokens: int
-    kill: tuple[int, ...]
-    at: KillTrigger
-    ranks: int | None
-    seed: int
-
-    @classmethod
-    def parse(cls, args: argparse.Namespace) -> DrillOptions:
-        """Validate the arguments. Raises ConfigError."""
-        for name in ("streams", "tokens", "ranks"):
-            if (count := getattr(args, name)) is not None and count < 1:
-                raise ConfigError(f"--{name}: expected at least 1, got {count}")
-        if args.ranks is not None and args.url is not None:
-            raise ConfigError("--ranks: only applies to a temporary daemon, but --url selects a running one")
-        if args.url is not None and not urlsplit(args.url).scheme.startswith("http"):
-            raise ConfigError(f"--url: expected a URL such as http://127.0.0.1:8000, got {args.url}")
-        return cls(
-            endpoint=DaemonEndpoint.from_arguments(args),
-            streams=args.streams,
-            tokens=args.tokens,
-            kill=parse_ranks(args.kill) if args.kill is not None else (),
-            at=KillTrigger.parse(args.at),
-            ranks=args.ranks,
-            seed=args.seed if args.seed is not None else random.randrange(10**6),
-        )
-
-
-def parse_ranks(text: str) -> tuple[int, ...]:
-    """Parse the value of `--kill`. Raises ConfigError."""
-    try:
-        ranks = tuple(int(part) for part in text.split(","))
-    except ValueError as error:
-        raise ConfigError(f"--kill: expected ranks such as 2 or 0,3, got {text}") from error
-    if len(set(ranks)) < len(ranks):
-        raise ConfigError(f"--kill: a rank is listed twice: {text}")
-    return ranks
 
 
 def choose_ranks(health: dict[str, Any], requested: tuple[int, ...], seed: int) -> tuple[int, ...]:
@@ -183,7 +139,7 @@ class RunMonitor:
 
 async def run_drill(options: DrillOptions, display: ProgressDisplay) -> DrillResult:
     """Run the drill. Raises ElasticError if it cannot be carried out."""
-    async with attach_or_start(options.endpoint, options.ranks, display) as daemon:
+    async with attach_or_start(options.endpoint, options.ranks, display, options.integrity_checks) as daemon:
         before = await daemon.wait_until_ready(display, SETTLE_TIMEOUT_S)
         if "ranks" not in before:
             raise ConfigError(API_KEY_REQUIRED)
@@ -212,8 +168,8 @@ async def run_drill(options: DrillOptions, display: ProgressDisplay) -> DrillRes
             model=before["model"],
             started_here=daemon.process is not None,
             seed=options.seed,
-            before=_summarize_health(before),
-            after=_summarize_health(after),
+            before=summarize_health(before),
+            after=summarize_health(after),
             comparison=comparison,
             reference=RunStats.from_streams(reference, reference_delays),
             disturbed=RunStats.from_streams(streams, delays),
@@ -246,13 +202,8 @@ async def _wait_for_recovery(
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _summarize_health(health: dict[str, Any]) -> dict[str, Any]:
-    names = ("status", "reason", "epoch", "data_parallel_size", "expert_safety", "survivable_losses")
-    return {name: health.get(name) for name in names}
-
-
 def run_drill_command(args: argparse.Namespace) -> int:
-    """Run the drill and print its result. Return 0 if nothing was lost or changed, else 1."""
+    """Run the drill and print its result. Return 0 if it passed, else 1."""
     options = DrillOptions.parse(args)
     try:
         result = asyncio.run(_run_cancellable(options))
@@ -264,15 +215,19 @@ def run_drill_command(args: argparse.Namespace) -> int:
         return error.exit_code
     if args.json:
         print(json.dumps(result.to_json(), indent=2))
+    elif isinstance(result, CorruptionResult):
+        make_console().print(render_corruption_result(result))
     else:
         make_console().print(render_result(result))
     return 0 if result.passed else 1
 
 
-async def _run_cancellable(options: DrillOptions) -> DrillResult:
+async def _run_cancellable(options: DrillOptions) -> DrillResult | CorruptionResult:
     """Cancel the drill on SIGTERM, as on Ctrl-C, so that a temporary daemon is stopped."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     with ProgressDisplay(make_console(stderr=True)) as display:
+        if options.corruption is not None:
+            return await run_corruption_drill(options, options.corruption, display)
         return await run_drill(options, display)

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.drill.load import stream_client
 from elastic_daemon.cli.drill.report import KillReport, Percentiles, SchedulingDelay, StreamResult
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, StartError
+from elastic_daemon.wire.corruption_fault import fault_environment
 from watchdog.system import linux
 from watchdog.system.terminal import escape_controls
 
@@ -270,7 +271,7 @@ class DaemonHandle:
 
 @contextlib.asynccontextmanager
 async def attach_or_start(
-    endpoint: DaemonEndpoint, ranks: int | None, display: ProgressDisplay
+    endpoint: DaemonEndpoint, ranks: int | None, display: ProgressDisplay, integrity_checks: str | None = None
 ) -> AsyncIterator[DaemonHandle]:
     """Yield the daemon at `endpoint`. If there is no --url and none is running, start a temporary one with `ranks`."""
     daemon = DaemonHandle(endpoint, endpoint.base_url)
@@ -279,12 +280,18 @@ async def attach_or_start(
             try:
                 await daemon.health()
             except DaemonUnreachable:
-                async with start_daemon(ranks, display, tls=endpoint.tls, fallback_dir=endpoint.runtime_dir) as started:
+                flags = ("--integrity-checks", integrity_checks) if integrity_checks else ()
+                async with start_daemon(
+                    ranks, display, flags, tls=endpoint.tls, fallback_dir=endpoint.runtime_dir
+                ) as started:
                     yield started
                 return
             daemon.url = await daemon.find_url()
-        if ranks is not None:
-            raise ConfigError(f"--ranks: only applies to a temporary daemon, but one is running at {endpoint.address}")
+        for flag, value in (("--ranks", ranks), ("--integrity-checks", integrity_checks)):
+            if value is not None:
+                raise ConfigError(
+                    f"{flag}: only applies to a temporary daemon, but one is running at {endpoint.address}"
+                )
         display.phase(f"drilling the daemon at {endpoint.address}")
         yield daemon
     finally:
@@ -300,16 +307,18 @@ async def start_daemon(
     ready_timeout: float = READY_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
     fallback_dir: Path | None = None,
+    corruptible: bool = False,
 ) -> AsyncIterator[DaemonHandle]:
     """Start a temporary daemon with the environment's settings, and stop it on exit. Raises StartError.
 
     `options` are additional arguments of `serve`. `log` is a path at which to keep the daemon's log. `fallback_dir`
-    holds the daemon's files if no temporary directory is writable.
+    holds the daemon's files if no temporary directory is writable. A `corruptible` daemon takes faults on sockets in
+    the parent of its runtime directory.
     """
     scratch_dir = _make_scratch_dir(fallback_dir)
     runtime_dir, log = scratch_dir / "run", log or scratch_dir / "daemon.log"
     display.phase("starting a daemon for the drill")
-    process = _spawn(runtime_dir, log, ranks, options)
+    process = _spawn(runtime_dir, log, ranks, options, fault_environment(scratch_dir) if corruptible else {})
     daemon = DaemonHandle(DaemonEndpoint(runtime_dir, tls=tls), "", process)
     daemon.log = log
     try:
@@ -339,7 +348,9 @@ def _make_scratch_dir(fallback_dir: Path | None) -> Path:
     raise StartError("the drill's daemon needs a writable directory: set TMPDIR, or pass --runtime-dir")
 
 
-def _spawn(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[str]) -> subprocess.Popen[bytes]:
+def _spawn(
+    runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[str], env: Mapping[str, str]
+) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "elastic_daemon.cli", "serve", "--host", "127.0.0.1", "--port", "0"]
     # A separate state directory keeps the drill and this node's real daemon from affecting each other.
     command += ["--runtime-dir", str(runtime_dir), "--state-dir", str(runtime_dir / "state")]
@@ -350,6 +361,7 @@ def _spawn(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[st
     with log.open("wb") as output:
         return subprocess.Popen(
             command,
+            env={**os.environ, **env},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

@@ -27,6 +27,9 @@ STREAM_IDLE_TIMEOUT_S = 120.0
 
 PROBE_INTERVAL_S = 0.002
 
+CACHEABLE_PROMPT_NUMBERS = 90
+"""Two blocks of 128 tokens for the bundled model, and at least one for any other."""
+
 REVERSE_PROMPT_LETTERS = 48
 """Several times the length of the words that the bundled model was trained to reverse."""
 
@@ -41,9 +44,15 @@ def make_sampling_prompts(samplings: Sequence[Sampling]) -> list[str]:
     return [(_reverse_prompt if sampling.is_random else _count_prompt)(i) for i, sampling in enumerate(samplings)]
 
 
-def _count_prompt(index: int) -> str:
+def make_cacheable_prompts(streams: int) -> list[str]:
+    """Like `make_prompts`, but with the start of the answer, so that each prompt fills a block of the KV cache."""
+    return [_count_prompt(index, CACHEABLE_PROMPT_NUMBERS) for index in range(streams)]
+
+
+def _count_prompt(index: int, solved: int = 0) -> str:
     step, first = index % 5 + 1, 2 + 7 * index % 90
-    return f"count {first} to {min(999, first + step * 174)} by {step} ="
+    answer = "".join(f" {first + step * number}" for number in range(solved))
+    return f"count {first} to {min(999, first + step * 174)} by {step} ={answer}"
 
 
 def _reverse_prompt(index: int) -> str:

@@ -311,7 +311,7 @@ def render_result(result: DrillResult) -> Group:
     lines += [escaped_text(f"daemon: {format_recovery(report)}") for report in result.recoveries]
     if result.strike is not None and result.strike.detection_s is not None:
         lines.append(Text(f"detection: {result.strike.detection_s * 1000:.1f} ms from SIGKILL to exclusion"))
-    lines.append(escaped_text(f"daemon now: {_format_health(result.after)}; seed {result.seed}"))
+    lines.append(escaped_text(f"daemon now: {format_health(result.after)}; seed {result.seed}"))
     return Group(*lines, _run_table(result))
 
 
@@ -324,7 +324,12 @@ def _format_rounding(nats: float) -> str:
     return f"{drift}, so a fault can flip near-ties within that margin"
 
 
-def _format_health(health: Mapping[str, Any]) -> str:
+def summarize_health(health: dict[str, Any]) -> dict[str, Any]:
+    names = ("status", "reason", "epoch", "data_parallel_size", "expert_safety", "survivable_losses")
+    return {name: health.get(name) for name in names}
+
+
+def format_health(health: Mapping[str, Any]) -> str:
     if not (size := health.get("data_parallel_size")):
         return str(health["status"])
     ranks = f"ranks {size['active']}/{size['target']} active"

@@ -16,10 +16,11 @@ from rich.console import Console
 
 from elastic_daemon.cli import make_parser
 from elastic_daemon.cli.client import DaemonEndpoint
-from elastic_daemon.cli.drill.command import DrillOptions, check_warmup, choose_ranks, parse_ranks
+from elastic_daemon.cli.drill.command import check_warmup, choose_ranks
 from elastic_daemon.cli.drill.daemon import DaemonHandle, KillTrigger
 from elastic_daemon.cli.drill.load import make_prompts, scheduling_probe
 from elastic_daemon.cli.drill.logprob_checks import max_logprob_difference
+from elastic_daemon.cli.drill.options import DrillOptions, parse_ranks
 from elastic_daemon.cli.drill.report import (
     DrillResult,
     KillReport,
@@ -302,6 +303,12 @@ def test_arguments() -> None:
         (["--kill", "1,1"], "--kill"),
         (["--kill", ""], "--kill"),
         (["--at", "later"], "--at"),
+        (["--damage", "bit"], "--damage"),
+        (["--target", "dense"], "--target"),
+        (["--fault", "corrupt", "--integrity-checks", "off"], "--integrity-checks"),
+        (["--fault", "corrupt", "--url", "http://h"], "--url"),
+        (["--fault", "corrupt", "--kill", "0,1"], "--kill"),
+        (["--fault", "corrupt", "--damage", "arithmetic", "--target", "dense"], "--target"),
     ],
 )
 def test_bad_arguments_name_the_flag(command_line: list[str], flag: str) -> None:
