@@ -1,0 +1,36 @@
+"""A rank's MoE kernel computes wrong results from intact weights."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from elastic_daemon.wire.corruption_fault import Corruption
+from tests.chaos.integrity.corruption import FINDING, assert_repaired, corrupt, corruptible_cluster, wait_for_finding
+from tests.e2e.cluster import assert_correct_output, under_load
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+
+
+@pytest.mark.ci
+@pytest.mark.newer_vllm
+def test_rank_is_blamed_only_if_two_others_agree_against_it(socket_dir: Path) -> None:
+    with corruptible_cluster(socket_dir, "--data-parallel-size", "3", "--survive-losses", "2") as cluster:
+        gpu = cluster.health()["ranks"][1]["gpu"]
+        with under_load(cluster, may_differ=True):
+            corrupt(cluster, 1, Corruption("arithmetic"))
+            finding = wait_for_finding(cluster, 1)
+        assert (finding["gpu"], finding["cause"], finding["action"]) == (gpu, "audit", "restart")
+        assert_repaired(cluster, finding)
+
+        corrupt(cluster.reset(), 1, Corruption("arithmetic", factor=1.01))
+        assert wait_for_finding(cluster, 1)["action"] == "exclude"
+        cluster.wait_for(lambda: cluster.events("rank_waits_for_gpu") and cluster.active() == [0, 2])
+        assert_correct_output(cluster)
+
+        pids = cluster.pid(0), cluster.pid(2)
+        corrupt(cluster, 2, Corruption("arithmetic", factor=1.01))
+        inconclusive = cluster.wait_for(lambda: cluster.events("audit_inconclusive"))
+        assert 2 in inconclusive[0]["ranks"]
+        assert len(cluster.events(FINDING)) == 1 and (cluster.pid(0), cluster.pid(2)) == pids
