@@ -74,6 +74,7 @@ EXPERTS = (
         "holds the kernels' workspace, which is replaced when the group grows",
         attributes=("_current_workspaces", "_persistent_resources", "is_locked", "lock", "unlock"),
     ),
+    ReliedOn("vllm.v1.worker.workspace._manager", "the current workspace, which the audit replaces with its own"),
     ReliedOn(
         f"{_MOE}.moe_permute_unpermute.MoEPermuteScratch",
         "a resource that is replaced too: a dataclass created with no rows",
