@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.incidents import IncidentLog
 from elastic_daemon.controller.membership import ALIVE_STATES, RankRecord, RankState
 from elastic_daemon.controller.policy import Policy, count_in_window
 from elastic_daemon.controller.shutdown import Shutdown
@@ -104,6 +105,7 @@ class CapacityManager:
         self._blamed_gpu: dict[int, str] = {}  # by rank: the GPU of the shard that failed last, if known
         self.gpus = gpus
         self.restart_backoff = RestartBackoff(core.policy)
+        self.incidents = IncidentLog()
         self.wanted = set(range(core.policy.target))  # the ranks that should serve
         self.start_requested: set[int] = set()  # ranks to start even if automatic restarts are off
         self.left_out: dict[int, str] = {}  # ranks that stay down until an operator releases them, with the reasons
@@ -263,7 +265,8 @@ class CapacityManager:
         """Clear the failed starts of a rank that is now serving, and release its GPUs if they were barred."""
         self.restart_backoff.on_served(rank)
         for gpu in self.gpus.assigned(rank):
-            if self.release_gpu(gpu):
+            self.gpus.reset_retries(gpu)
+            if not self.gpus.is_corrupt(gpu) and self._unbar(gpu):
                 self._core.record_event("gpu_cleared", gpu=gpu, rank=rank)
         self.start_requested.discard(rank)
 
@@ -332,7 +335,23 @@ class CapacityManager:
             return core.now
         return core.now + core.policy.start_backoff(crashes, in_regroup=True)
 
-    def release_gpu(self, gpu: str) -> bool:
+    def bar_corrupt_gpu(self, gpu: str, rank: int, reason: str) -> None:
+        if self.gpus.mark_corrupt(gpu, reason):
+            self._core.record_event("gpu_barred", gpu=gpu, rank=rank, reason=reason)
+            self._core.emit(p.StoreBarred(dict(self.gpus.barred)))
+
+    def release_gpu(self, gpu: str) -> None:
+        """Allow ranks on a GPU again at an operator's request, and forget its corruption."""
+        self.incidents.forget((gpu,))
+        self._unbar(gpu)
+
+    def release_devices(self, rank: int) -> None:
+        """Release a rank's GPUs, known or not."""
+        self.incidents.forget(rank=rank)
+        for gpu in self.gpus.assigned(rank):
+            self.release_gpu(gpu)
+
+    def _unbar(self, gpu: str) -> bool:
         """Allow ranks on a GPU again. Return True if it was barred."""
         if was_barred := self.gpus.release(gpu):
             self._core.emit(p.StoreBarred(dict(self.gpus.barred)))
@@ -340,19 +359,26 @@ class CapacityManager:
 
     def request_start(self, rank: int) -> None:
         """Start a rank as soon as possible, regardless of earlier failures."""
-        self.left_out.pop(rank, None)
+        if self.left_out.pop(rank, None):
+            self.incidents.forget(rank=rank)
         self.restart_backoff.reset(rank)
         self._core.deadlines.disarm(Deadline.RANK_RESTART, rank)
         for gpu in self.gpus.assigned(rank):
-            self.release_gpu(gpu)
+            if not self.gpus.is_corrupt(gpu):
+                self._unbar(gpu)
         self.start_requested.add(rank)
+
+    def request_restart(self, rank: int) -> bool:
+        """Start a rank again even if automatic restarts are off. Return False if it must stay down."""
+        if is_allowed := rank in self.wanted and rank not in self.left_out and not self._shutdown.is_requested:
+            self.start_requested.add(rank)
+        return is_allowed
 
     def request_move(self, rank: int) -> None:
         """Restart a rank that had to leave its node, without a backoff. An operator's drain still applies."""
-        if rank in self.wanted and rank not in self.left_out and not self._shutdown.is_requested:
+        if self.request_restart(rank):
             self.restart_backoff.reset(rank)
             self._core.deadlines.disarm(Deadline.RANK_RESTART, rank)
-            self.start_requested.add(rank)
 
     def cancel_start(self, rank: int) -> None:
         self._core.deadlines.disarm(Deadline.RANK_RESTART, rank)

@@ -17,11 +17,13 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.autoscaler import Autoscaler
 from elastic_daemon.controller.capacity import CapacityManager
 from elastic_daemon.controller.collective_faults import CollectiveFaultHandler
+from elastic_daemon.controller.corruption import CorruptionHandler
 from elastic_daemon.controller.deadlines import PEER_TIMEOUTS, Deadline
 from elastic_daemon.controller.experts import ExpertTracker
 from elastic_daemon.controller.frontend import FrontendLifecycle, FrontendState
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.health_report import PlacementView
+from elastic_daemon.controller.integrity_checks import IntegrityChecks
 from elastic_daemon.controller.kv_transfers import KvTransfers
 from elastic_daemon.controller.membership import RankRecord, RankState, Status
 from elastic_daemon.controller.node_drains import NodeDrains
@@ -48,8 +50,8 @@ EVENTS_WHILE_ABORTING = p.Tick | p.Stalled | p.OperatorEvent | p.FrontendExited 
 class Controller:
     """Routes events to the components. Each has its own state, and depends only on those constructed before it."""
 
-    def __init__(self, policy: Policy, now: float, gpus: GpuPool | None = None) -> None:
-        self.core = core = ControllerState(policy, now, self._publish)
+    def __init__(self, policy: Policy, now: float, gpus: GpuPool | None = None, wall_clock_offset: float = 0.0) -> None:
+        self.core = core = ControllerState(policy, now, self._publish, wall_clock_offset)
         self.shutdown = shutdown = Shutdown(core)
         self.frontend = frontend = FrontendLifecycle(core, shutdown)
         self.experts = experts = ExpertTracker(policy)
@@ -62,6 +64,8 @@ class Controller:
         self.planned = PlannedChanges(core, suspects, capacity, respread, self.coordinator, self.transfers)
         self.enforcer = VerdictEnforcer(core, suspects, capacity, self.coordinator, self.faults, self.planned)
         self.operations = OperationManager(core, shutdown, experts, capacity, self.coordinator, self.planned)
+        self.corruption = CorruptionHandler(core, shutdown, experts, suspects, capacity, self.coordinator, self.planned)
+        self.checks = IntegrityChecks(core, suspects, capacity, self.corruption)
         self.reporter = StatusReporter(core, frontend, experts, suspects, capacity, self.coordinator, self.transfers)
         self.node_drains = NodeDrains(core, shutdown, capacity, self.coordinator, self.planned)
         self.replacer = replacer = NodeReplacer(core, capacity)
@@ -69,7 +73,7 @@ class Controller:
         self.autoscaler = Autoscaler(core, shutdown, capacity, respread, self.planned, self.operations)
         self.failover = Failover(
             core, shutdown, frontend, experts, capacity, self.coordinator, self.operations, self.reporter, replacer,
-            self.autoscaler,
+            self.autoscaler, self.corruption,
         )  # fmt: skip
 
     def _publish(self) -> None:
@@ -138,7 +142,9 @@ class Controller:
 
     def health_snapshot(self, now: float) -> p.HealthSnapshot:
         self.core.advance_clock(now)
-        return replace(self.reporter.health_snapshot(), autoscale=self.autoscaler.report())
+        health = self.reporter.health_snapshot()
+        ranks = tuple(map(self.checks.add_last_check, health.ranks))
+        return replace(health, ranks=ranks, autoscale=self.autoscaler.report())
 
     @property
     def placement(self) -> PlacementView | None:
@@ -187,6 +193,8 @@ class Controller:
         if core.phase not in SHUTDOWN_PHASES:
             self.node_drains.release_ranks()
             self._start_missing_ranks()
+        if core.phase is Phase.STOPPING:
+            self.checks.advance()  # the remaining requests may wait for one
         if core.phase in SHUTDOWN_PHASES:
             return
         self.enforcer.schedule_retry()
@@ -198,6 +206,8 @@ class Controller:
         self.capacity.start_missing_ranks()  # after a rollback, or on the GPUs that departed ranks have freed
         self.node_drains.start_departures()
         self.planned.schedule_grow()
+        self.corruption.advance()
+        self.checks.advance()
         if core.phase is Phase.SERVING:
             self.respread.schedule_respread()
         if core.phase in STEPPING_PHASES:
@@ -232,6 +242,8 @@ class Controller:
                 self.coordinator.on_frontend_synced(event)
             case p.FrontendMoved():
                 self.planned.on_requests_moved(event)
+            case p.CheckRequested():
+                self.checks.on_requested(event)
             case p.StopRequested():
                 self._on_stop(event)
             case p.DrainComplete():
@@ -246,6 +258,8 @@ class Controller:
                 self.autoscaler.on_sample(event)
             case p.RankCommand():
                 self.operations.on_rank_command(event)
+                if event.deed is p.RankAction.RELEASE:
+                    self.checks.on_released({event.rank})
             case p.AutomationSwitched():
                 self.capacity.automation_enabled = event.enabled
                 core.record_event("automation_switched", enabled=event.enabled)
@@ -270,6 +284,9 @@ class Controller:
                 self.transfers.on_transferred(event)
             case p.GpuReleased():
                 self.capacity.release_gpu(event.uuid)
+                self.checks.on_released(
+                    {r.rank for r in core.ranks if event.uuid in self.capacity.gpus.assigned(r.rank)}
+                )
             case p.CopiesDropped():
                 self.respread.on_copies_dropped(event)
             case p.CopiesListed():
@@ -300,6 +317,10 @@ class Controller:
                 self.coordinator.exclude_ranks(
                     {record.rank: event.error}, kill=True, device_error=event.by_device, dump_stacks=False
                 )
+            case p.RankCorrupted():
+                self.corruption.on_corrupted(event, record)
+            case p.RankChecked():
+                self.checks.on_checked(event, record)
             case _ if event.epoch != self.core.epoch:
                 pass  # the remaining events only apply to their own epoch
             case p.RankQuiesced():
@@ -329,6 +350,7 @@ class Controller:
         if not self.frontend.is_up:
             return
         self.frontend.on_exited(status)
+        self.checks.on_frontend_exited()
         if self.core.phase is Phase.EXITED:
             return
         if self.core.phase is Phase.RESUMING:
@@ -380,6 +402,10 @@ class Controller:
             self.respread.restore_redundancy()
         if due(Deadline.VERDICT_RETRY, now):
             self.enforcer.retry_refused()
+        if due(Deadline.EXCLUSION, now):
+            self.corruption.exclude_pending()
+        if due(Deadline.CHECK, now):
+            self.checks.on_timeout()
         if due(Deadline.HOST_COPY, now):
             self.respread.store_single_copies()
         if due(Deadline.HOST_COPY_RETRY, now):

@@ -22,6 +22,7 @@ class ExpertTracker:
         self._num_experts, self._num_slots = policy.experts, policy.slots
         self.layers: int | None = None  # the number of MoE layers, as reported by the first ready rank
         self.expert_maps: dict[int, ExpertMap] = {}  # as reported by parked ranks
+        self.damaged: dict[int, set[tuple[int, int]]] = {}  # by rank: (layer, slot), until the repair is complete
         self.layouts: dict[int, Layout | None] = {}  # from each rank's last `RankReady`
         self.placement: Placement | None = None  # the last regroup's plan, updated by later moves
         self.nodes: Hosts = {}  # of the placement's ranks
@@ -75,6 +76,12 @@ class ExpertTracker:
     def forget_copies(self, node: str, experts: Iterable[tuple[int, int]]) -> None:
         if gone := self.copies_on(node).intersection(experts):
             self.set_copies(node, self.copies_on(node) - gone)
+
+    def are_valid_slots(self, slots: Iterable[tuple[int, int]]) -> bool:
+        return all(0 <= layer < (self.layers or 0) and 0 <= slot < self._num_slots for layer, slot in slots)
+
+    def mark_damaged(self, rank: int, slots: Iterable[tuple[int, int]]) -> None:
+        self.damaged.setdefault(rank, set()).update(slots)
 
     def reported_placement(self, ranks: tuple[int, ...]) -> Placement:
         return Placement(self._num_experts, {rank: np.array(self.expert_maps[rank]) for rank in ranks})

@@ -12,6 +12,10 @@ from elastic_daemon.controller.protocol import GpuSeen
 
 REASON_NOT_LISTED = "the driver does not list it"
 
+REASON_CORRUPT_DATA, REASON_WRONG_ARITHMETIC = "has corrupted data repeatedly", "has computed wrong results repeatedly"
+"""GPUs that are barred for these reasons pass every start, so only an operator releases them. The first kind is still
+used if nothing can be served without it. The reasons are stored in the state directory, and must not change."""
+
 BARRED_RETRY_S, MAX_BARRED_RETRY_S = 10.0, 300.0
 """The first and the longest delay between attempts on a barred GPU, if nothing can be served without it."""
 
@@ -168,8 +172,26 @@ class GpuPool:
 
     def mark_barred(self, uuid: str, reason: str, now: float) -> None:
         """Take a GPU out of service until `release`, even if it disappears and returns."""
-        self.barred[uuid] = reason
+        if not self.is_corrupt(uuid):
+            self.barred[uuid] = reason
         self._barred_retries.setdefault(uuid, (0, now + BARRED_RETRY_S))
+
+    def mark_corrupt(self, uuid: str, reason: str) -> bool:
+        """Bar a GPU for corruption, without a delay before a retry. Return False if that changes nothing."""
+        if self.barred.get(uuid) in (reason, REASON_WRONG_ARITHMETIC):
+            return False
+        self.barred[uuid] = reason
+        return True
+
+    def is_corrupt(self, uuid: str) -> bool:
+        return self.barred.get(uuid) in (REASON_CORRUPT_DATA, REASON_WRONG_ARITHMETIC)
+
+    @property
+    def corrupt_gpus(self) -> dict[str, str]:
+        return {uuid: reason for uuid, reason in self.barred.items() if self.is_corrupt(uuid)}
+
+    def reset_retries(self, uuid: str) -> None:
+        self._barred_retries.pop(uuid, None)
 
     @property
     def barred_reasons(self) -> tuple[str, ...]:
@@ -180,7 +202,7 @@ class GpuPool:
 
     def release(self, uuid: str) -> bool:
         """Allow a GPU to be used again. Return True if it was barred."""
-        self._barred_retries.pop(uuid, None)
+        self.reset_retries(uuid)
         return self.barred.pop(uuid, None) is not None
 
     def prefer_other_gpus(self, rank: int) -> None:
@@ -340,7 +362,8 @@ class GpuPool:
 
     def _barred_retry_times(self) -> dict[str, float]:
         """Return the earliest retry time of each barred GPU that is otherwise healthy."""
-        healthy = (uuid for uuid in self.barred if self._is_healthy(uuid) and not self._is_leaving(uuid))
+        retried = (uuid for uuid, reason in self.barred.items() if reason != REASON_WRONG_ARITHMETIC)
+        healthy = (uuid for uuid in retried if self._is_healthy(uuid) and not self._is_leaving(uuid))
         return {uuid: self._barred_retries.get(uuid, (0, 0.0))[1] for uuid in healthy}
 
     def _is_lost(self, uuid: str) -> bool:

@@ -130,6 +130,7 @@ def plan_adoption(reports: Mapping[str, NodeReport]) -> Adoption | None:
         snapshot,
         epoch=max(state.controller.epoch for state in states),
         incarnation=max(state.controller.incarnation for state in states),
+        cache_generation=max(state.controller.cache_generation for state in states),
         ranks=tuple(
             rank if number in best or taken.isdisjoint(rank.gpus) else replace(rank, gpus=())
             for number, rank in sorted(saved.items())

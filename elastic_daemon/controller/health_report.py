@@ -91,7 +91,6 @@ class HealthView:
         return stored if report is None or (stored and stored["epoch"] == report.epoch) else recovery_to_json(report)
 
     def _rank_json(self, rank: RankHealth) -> dict[str, Any]:
-        since = datetime.fromtimestamp(rank.since + self.wall_clock_offset, UTC)
         return {
             "rank": rank.rank,
             "state": rank.state.value,
@@ -99,10 +98,20 @@ class HealthView:
             "gpu": rank.gpu,
             "gpus": list(rank.gpus),
             "pids": list(self.pids.get((rank.rank, rank.incarnation), ())),
-            "since": since.isoformat(timespec="milliseconds"),
+            "since": iso_time(rank.since + self.wall_clock_offset),
             "reason": rank.reason,
             "in_flight": self.in_flight_by_rank.get(rank.rank, 0) if rank.state in SERVING_STATES else 0,
+            "integrity": self._integrity_json(rank),
         }
+
+    def _integrity_json(self, rank: RankHealth) -> dict[str, Any] | None:
+        if rank.checked_at is None:
+            return None
+        return {"period_s": rank.check_period_s, "last_check": iso_time(rank.checked_at + self.wall_clock_offset)}
+
+
+def iso_time(unix_time: float) -> str:
+    return datetime.fromtimestamp(unix_time, UTC).isoformat(timespec="milliseconds")
 
 
 def _startup_snapshot(target: int, step: str) -> HealthSnapshot:

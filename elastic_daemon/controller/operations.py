@@ -156,6 +156,7 @@ class OperationManager:
             return self._report_result(operation, OperationState.INVALID, message)
         if other is not None:
             other.released.pop(rank, None)  # the rank stays released even if the other operation is rolled back
+        capacity.release_devices(rank)
         if capacity.is_alive(rank):
             if capacity.gpus.num_missing(rank) and capacity.gpus.can_assign_full_tp(rank, self._core.now):
                 self._report_result(operation, OperationState.DONE, f"rank {rank} is restarting on all its GPUs")

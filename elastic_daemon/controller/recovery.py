@@ -21,7 +21,7 @@ from elastic_daemon.controller.respread import RespreadManager
 from elastic_daemon.controller.shutdown import EXIT_START_FAILED, Shutdown
 from elastic_daemon.controller.state import PHASE_TIMERS, ControllerState, Phase
 from elastic_daemon.controller.verdicts import SuspectTracker
-from elastic_daemon.placement import NotEnoughSlots, repair
+from elastic_daemon.placement import NotEnoughSlots, reload_slots, repair
 
 EPOCH_DEADLINES = (
     Deadline.QUIESCE,
@@ -37,6 +37,7 @@ EPOCH_DEADLINES = (
     Deadline.HOST_COPY,
     Deadline.HOST_COPY_RETRY,
     Deadline.VERDICT_RETRY,
+    Deadline.EXCLUSION,
 )
 
 FENCE_RECHECK_S = 0.5
@@ -84,6 +85,7 @@ class RecoveryCoordinator:
             if mismatches := self._experts.find_layout_mismatches([*others, record.rank]):
                 return self.exclude_ranks(mismatches, kill=True, dump_stacks=False)
         self._experts.expert_maps[record.rank] = event.column
+        self._experts.damaged.pop(record.rank, None)  # of an earlier incarnation
         self._capacity.on_standby(record, event.gpu)
 
     def form_initial_group(self) -> None:
@@ -157,6 +159,7 @@ class RecoveryCoordinator:
         device_error: bool = False,
         in_regroup: bool = False,
         dump_stacks: bool = True,
+        corrupted: bool = False,
     ) -> None:
         """Remove ranks immediately, schedule their restarts, and start a recovery if any was a member.
 
@@ -165,6 +168,7 @@ class RecoveryCoordinator:
             permanent: The cause persists, so they must not restart on the same GPUs.
             device_error: The failure counts against their GPUs.
             in_regroup: No group could be formed with them, which any member or the network may have caused.
+            corrupted: They are killed for corruption, which no request has caused.
         """
         core = self._core
         lost_members = []
@@ -177,7 +181,7 @@ class RecoveryCoordinator:
             self._experts.expert_maps.pop(rank, None)
             core.record_event("rank_excluded", rank=rank, incarnation=record.incarnation, reason=reason)
             if kill:
-                core.emit(p.KillRank(rank, record.incarnation, reason, dump_stacks))
+                core.emit(p.KillRank(rank, record.incarnation, reason, dump_stacks, corrupted))
             self._capacity.schedule_restart(
                 record,
                 had_served=rank in serving,
@@ -316,6 +320,7 @@ class RecoveryCoordinator:
             return self._enter_unavailable(NotEnoughSlots(core.policy.experts, slots, len(members)))
         nodes = {rank: self._capacity.gpus.rank_node(rank) for rank in members}
         plan = repair(self._experts.reported_placement(members), members, self._experts.host_copies, nodes)
+        plan = reload_slots(plan, self._experts.damaged, self._experts.host_copies, nodes)
         core.enter_phase(Phase.REGROUPING)
         self._experts.placement, self._experts.nodes = plan.placement, nodes
         self._regroup_seconds = {}
@@ -327,10 +332,10 @@ class RecoveryCoordinator:
         self.loading_until = {rank: core.now + seconds for rank, seconds in load_s.items()}
         self._load_timeout_s = max(load_s.values(), default=0.0)
         loads_done_at = core.now + self._load_timeout_s  # all members wait for the slowest one
-        tokens = self._experts.expert_load
+        tokens, generation = self._experts.expert_load, core.cache_generation
         for rank in members:
             core.deadlines.arm(Deadline.REGROUP, loads_done_at + self.regroup_timeout_s, rank)
-            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], node_ids, tokens))
+            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], node_ids, tokens, generation))
 
     def on_regroup_timeout(self) -> str:
         """Lengthen the next regroup's timeout, and return the error message for this one."""
@@ -354,6 +359,7 @@ class RecoveryCoordinator:
         if self._core.phase is not Phase.REGROUPING:
             return
         self._regroup_seconds[event.rank] = event.seconds
+        self._experts.damaged.pop(event.rank, None)
         self.loading_until.pop(event.rank, None)
         self._experts.forget_copies(self._capacity.gpus.rank_node(event.rank), event.unusable)
         deadlines.disarm(Deadline.REGROUP, event.rank)

@@ -116,6 +116,7 @@ class StatusReporter:
             last_grow=reports.get(RecoveryKind.GROW),
             frontend_ready=self._frontend.is_ready,
             capacity=gpus.capacity_by_node(),
+            cache_generation=core.cache_generation,
         )
 
     @property
@@ -146,6 +147,7 @@ class StatusReporter:
             patience_s=self._drain_grace_s if draining else 0.0,
             transferring_kv=self._transfers.is_running,
             pool_nodes=self._transfers.pool_nodes(),
+            cache_generation=core.cache_generation,
         )
         core.emit(Publish(membership))
 

@@ -13,6 +13,7 @@ from typing import Any
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.autoscaler import Autoscaler
 from elastic_daemon.controller.capacity import CapacityManager
+from elastic_daemon.controller.corruption import CorruptionHandler
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts import ExpertTracker
 from elastic_daemon.controller.frontend import FrontendLifecycle, FrontendState
@@ -41,6 +42,7 @@ class Failover:
     _reporter: StatusReporter
     _replacer: NodeReplacer
     _autoscaler: Autoscaler
+    _corruption: CorruptionHandler
     _last_key: tuple[Any, ...] = ()
     _snapshot: p.ControllerSnapshot | None = None  # the last one saved
 
@@ -71,6 +73,8 @@ class Failover:
             self._coordinator.last_connect_s,
             self._replacer.evicted_for,
             self._autoscaler.snapshot(),
+            self._core.cache_generation,
+            capacity.incidents.incidents,
         )
 
     def _build_snapshot(self) -> p.ControllerSnapshot:
@@ -103,6 +107,8 @@ class Failover:
             places={rank: places for rank in sorted(missing) if (places := gpus.reported_gpus(rank))},
             evicted_for=tuple(sorted(self._replacer.evicted_for)),
             autoscale=self._autoscaler.snapshot(),
+            cache_generation=core.cache_generation,
+            incidents=capacity.incidents.incidents,
         )
 
     def _build_rank_snapshot(self, record: RankRecord) -> p.RankSnapshot:
@@ -115,6 +121,7 @@ class Failover:
             layout=self._experts.layouts.get(record.rank),
             newcomer=record.state not in SERVING_STATES,
             began=record.since if is_starting else None,
+            corruption_serial=self._corruption.serials.get(record.identity),
         )
 
     def restore(
@@ -126,6 +133,7 @@ class Failover:
     ) -> None:
         core, capacity, ranks = self._core, self._capacity, self._core.ranks
         ranks.restore_counters(snapshot.epoch, snapshot.incarnation)
+        core.cache_generation, capacity.incidents.incidents = snapshot.cache_generation, snapshot.incidents
         self._autoscaler.restore(snapshot.autoscale)
         if snapshot.ended is not None:
             return self._shutdown.exit(*snapshot.ended)
@@ -173,6 +181,8 @@ class Failover:
         # Backdate a rank that only repeats its `RankReady`, or the measured start time would be too short.
         began = core.now - self._capacity.last_start_s if saved.began is None else saved.began
         core.ranks.restore_rank(saved.rank, saved.incarnation, saved.starts, began)
+        if saved.corruption_serial is not None:
+            self._corruption.serials[saved.rank, saved.incarnation] = saved.corruption_serial
         if ready:
             core.ranks.transition(saved.rank, RankState.STANDBY, core.now)
             self._experts.layouts[saved.rank] = saved.layout

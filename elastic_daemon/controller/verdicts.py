@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
 from elastic_daemon.controller.membership import RankRecord, RankState
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.protocol import Identity, TelemetryVerdict, VerdictKind
+from elastic_daemon.controller.protocol import CorruptionCause, Identity, TelemetryVerdict, VerdictKind
 from elastic_daemon.controller.recovery_record import Fault
 from elastic_daemon.controller.state import STEPPING_PHASES, ControllerState
 
@@ -78,11 +78,12 @@ class _OpenVerdict:
 
 
 class SuspectTracker:
-    """Tracks why members are suspect: a fault in this epoch, or a verdict that was not enforced."""
+    """Tracks why members are suspect: a fault in this epoch, a verdict that was not enforced, or an integrity check."""
 
     def __init__(self, core: ControllerState) -> None:
         self._core = core
         self._open: dict[str, _OpenVerdict] = {}  # by subject
+        self._doubts: dict[CorruptionCause, Mapping[Identity, str]] = {}  # the reasons, by integrity check
         self.fault: Fault | None = None  # the first one of this epoch
 
     def record_verdict(self, verdict: TelemetryVerdict, decision: Decision) -> None:
@@ -101,6 +102,12 @@ class SuspectTracker:
         ranks, kind = [record.rank for record in records], verdict.verdict.value
         self._core.record_event("verdict_refused", ranks=ranks, verdict=kind, reason=verdict.reason, why=why)
 
+    def set_doubts(self, check: CorruptionCause, reasons: Mapping[Identity, str]) -> None:
+        """Replace the ranks that stay in the group although a check has found fault with them."""
+        if reasons or self._doubts.get(check):
+            self._doubts[check] = reasons
+            self.update_rank_states()
+
     def update_rank_states(self) -> None:
         """Drop verdicts on old incarnations, and move members between the states `active` and `suspect`."""
         core = self._core
@@ -113,8 +120,10 @@ class SuspectTracker:
                 core.ranks.transition(record.rank, RankState.ACTIVE, core.now)
 
     def reason_for(self, identity: Identity) -> str | None:
-        """Return the reasons of the open verdicts on a rank."""
-        return "; ".join(item.reason for item in self._open.values() if identity in item.verdict.ranks) or None
+        """Return the reasons of the open verdicts and doubts on a rank."""
+        reasons = [item.reason for item in self._open.values() if identity in item.verdict.ranks]
+        reasons += (doubts[identity] for doubts in self._doubts.values() if identity in doubts)
+        return "; ".join(reasons) or None
 
     def refused_verdicts(self) -> list[TelemetryVerdict]:
         """Return the refused verdicts that still apply. A GPU stays bad, but a rank that regrouped is not hung."""
@@ -122,6 +131,8 @@ class SuspectTracker:
         return [item.verdict for item in refused if item.verdict.about_gpu or item.epoch == self._core.epoch]
 
     def unenforced_reasons(self) -> list[tuple[int, str]]:
-        """Return (rank, reason) for each live rank that stays despite a verdict to remove it."""
+        """Return (rank, reason) for each live rank that stays despite a verdict to remove it, or a doubt."""
         items = (item for item in self._open.values() if item.refused or item.withheld)
-        return [(rank[0], item.reason) for item in items for rank in item.verdict.ranks if self._core.is_current(rank)]
+        reasons = [(identity, item.reason) for item in items for identity in item.verdict.ranks]
+        reasons += (doubt for doubts in self._doubts.values() for doubt in doubts.items())
+        return [(identity[0], reason) for identity, reason in reasons if self._core.is_current(identity)]

@@ -32,7 +32,7 @@ from elastic_daemon.placement.model import (
     slots_per_rank,
     survivable_losses,
 )
-from elastic_daemon.placement.moves import evacuate, rebalance, repair, respread
+from elastic_daemon.placement.moves import evacuate, rebalance, reload_slots, repair, respread
 
 __all__ = [
     "EMPTY",
@@ -56,6 +56,7 @@ __all__ = [
     "minimum_ranks",
     "missing",
     "rebalance",
+    "reload_slots",
     "repair",
     "respread",
     "single_copies",

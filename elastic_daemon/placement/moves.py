@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from itertools import compress
 from operator import itemgetter
 
@@ -64,6 +64,26 @@ def repair(
             planner.place_missing(layers, experts, allowed[layers, :, experts])
     planner.balance_loads()
     return planner.to_plan()
+
+
+def reload_slots(
+    plan: RepairPlan,
+    damaged: Mapping[int, Collection[tuple[int, int]]],
+    host_copies: HostCopies | NodeCopies | None = None,
+    hosts: Hosts | None = None,
+) -> RepairPlan:
+    """Add a load for each `damaged` (layer, slot) of a rank, unless the plan already overwrites it or it is empty."""
+    placement = plan.placement
+    slots = {(rank, *slot) for rank in placement.ranks for slot in damaged.get(rank, ())}
+    if not slots:
+        return plan
+    readable = dict(zip(placement.ranks, readable_copies(placement, host_copies, hosts).swapaxes(0, 1), strict=True))
+    reloads = []
+    for rank, layer, slot in sorted(slots - {(load.rank, load.layer, load.slot) for load in plan.loads}):
+        if (expert := int(placement.columns[rank][layer, slot])) != EMPTY:
+            source = Source.HOST if readable[rank][layer, expert] else Source.CHECKPOINT
+            reloads.append(SlotLoad(rank, layer, slot, expert, expert, source))
+    return RepairPlan(placement, (*plan.loads, *reloads))
 
 
 def evacuate(placement: Placement, leaving: Iterable[int]) -> RepairPlan:

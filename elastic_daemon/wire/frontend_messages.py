@@ -51,7 +51,8 @@ class FrontendStats:
     `moved_tokens` has the tokens (restored from the KV pool, recomputed) of the requests that continued since the last
     report, by the lost or draining incarnation that they came from. `protected_share` is the fraction of the running
     requests' tokens that the pool holds, or null. `resuming` counts the moved requests that have had no token since.
-    `load` is the autoscaler's input, or null while the group changes.
+    `load` is the autoscaler's input, or null while the group changes. `non_finite_logits` counts the attempts with such
+    logits that were resolved since the last report, by outcome.
     """
 
     wire_tag = "FrontendStats"
@@ -65,6 +66,7 @@ class FrontendStats:
     protected_share: float | None = None
     resuming: int = 0
     load: p.LoadSampled | None = None
+    non_finite_logits: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -43,6 +43,7 @@ class KillRank:
     incarnation: int
     reason: str
     doubtful: bool = True  # dump its stack traces first
+    corrupted: bool = False  # its GPU is at fault, so none of its requests is a suspect
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import StrEnum
 
 ExpertMap = tuple[tuple[int, ...], ...]  # a rank's expert ids, by layer and slot
 Tokens = tuple[tuple[int, ...], ...]  # routed tokens, by layer and expert
@@ -29,6 +30,26 @@ class RankSnapshot:
     layout: Layout | None = None
     newcomer: bool = False  # it has not been in a serving group yet
     began: float | None = None  # its start time, while it is starting
+    corruption_serial: int | None = None  # of the last `RankCorrupted` that was counted
+
+
+class CorruptionCause(StrEnum):
+    CHECKSUM = "checksum"
+    AUDIT = "audit"
+
+
+@dataclass(frozen=True)
+class Incident:
+    """A rank was found to be corrupted."""
+
+    rank: int
+    incarnation: int
+    gpu: str | None  # of the corrupted shard; None if unknown
+    cause: CorruptionCause
+    at: float  # Unix time, which is valid on another head node too
+    tensors: tuple[str, ...] = ()
+    repaired: bool = False  # the group has served since
+    excluded: bool = False  # the rank is excluded in place of its unknown GPU, or will be once it can be spared
 
 
 @dataclass(frozen=True)
@@ -66,3 +87,5 @@ class ControllerSnapshot:
     places: dict[int, tuple[str, ...]] = field(default_factory=dict)  # GPUs reserved for absent ranks
     evicted_for: tuple[str, ...] = ()  # GPUs that have caused an eviction, and must not cause another
     autoscale: AutoscaleSnapshot | None = None
+    cache_generation: int = 0
+    incidents: tuple[Incident, ...] = ()

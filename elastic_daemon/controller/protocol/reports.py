@@ -82,6 +82,8 @@ class RankHealth:
     reason: str | None
     incarnation: int
     gpus: tuple[str, ...] = ()  # one UUID per TP shard; empty if the GPUs are unknown
+    check_period_s: float | None = None  # of its integrity checks; None before the first one
+    checked_at: float | None = None  # when the last clean one ended
 
     @property
     def gpu(self) -> str | None:
@@ -124,3 +126,4 @@ class HealthSnapshot:
     frontend_ready: bool  # a front end accepts requests, if only to hold them
     capacity: Mapping[str, int] = field(default_factory=dict)  # by node: the ranks that its usable GPUs can hold
     autoscale: AutoscaleReport | None = None  # None if autoscaling is off
+    cache_generation: int = 0
