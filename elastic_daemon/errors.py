@@ -69,6 +69,10 @@ class Fenced(ElasticError):
         self.epoch = epoch
 
 
+class WeightsChanged(ElasticError):
+    """Weights of this process no longer match their reference checksums."""
+
+
 class HostCopyUnusable(ElasticError):
     """An expert's copy in host memory is missing, incomplete, corrupt, or holds other weights."""
 

@@ -24,6 +24,7 @@ from typing import Any
 
 import torch
 
+from elastic_daemon.checkpoint.checksums import checksum
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.model_size.safetensors_io import Extent
 from elastic_daemon.process.resources import file_system_capacity, require_memory
@@ -37,12 +38,10 @@ except ModuleNotFoundError:  # some sites ban such hashes; vLLM also treats xxha
 new_hasher: Callable[[], Any] = _digest  # has the interface of hashlib
 
 MAGIC = b"ELEXPERT"
-VERSION = 4
+VERSION = 5
 DIGEST_BYTES = len(new_hasher().digest())
 CHUNK_BYTES = 2 << 20  # fits a core's cache for hashing, and releases the GIL long enough for other threads
 ALIGNMENT = 64  # of the weights within a file
-WORD_BYTES = 8
-ROW_BYTES = 4096
 DIGEST_MISMATCH = "the weights do not match their digest"
 _HEADER = struct.Struct("<8sII")
 
@@ -138,20 +137,8 @@ def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def expert_checksums(weights: Weights) -> torch.Tensor:
-    """Compute checksums on the device of `weights`, without synchronizing.
-
-    Each tensor is viewed as a table of 64-bit words, with a sum for every row and column. Corruption, including swapped
-    pages, changes a sum unless it cancels out in every row and column that it touches. All devices give the same
-    result, because integer sums wrap around identically in any order.
-    """
-    sums: list[torch.Tensor] = []
-    for name in _storage_order(weights):
-        content = as_bytes(weights[name])
-        if (padding := -len(content) % ROW_BYTES) or content.storage_offset() % WORD_BYTES:
-            content = torch.cat([content, content.new_zeros(padding)])
-        table = content.view(torch.int64).view(-1, ROW_BYTES // WORD_BYTES)
-        sums += table.sum(0), table.sum(1)
-    return torch.cat(sums)
+    """Return the checksum of each tensor, on the device of `weights`, without synchronizing."""
+    return torch.cat([checksum(weights[name]) for name in _storage_order(weights) if weights[name].numel()])
 
 
 def hash_checksums(checksums: Sequence[torch.Tensor]) -> list[bytes]:

@@ -5,7 +5,7 @@ A rank may send and receive gigabytes for one layer, and vLLM gives all memory t
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -23,6 +23,17 @@ class ReceivedWeights:
 
     sources: Sequence[torch.Tensor]
     destinations: Sequence[torch.Tensor]
+
+    def get_received(self, targets: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+        """Return the bytes that wait for each of these tensors of `receives`. One that came in parts is copied."""
+        by_address = {target.data_ptr(): source for source, target in zip(self.sources, self.destinations, strict=True)}
+        received = []
+        for target in targets:
+            parts = [by_address[target.data_ptr()]]
+            while (size := total_bytes(parts)) < target.nbytes:
+                parts.append(by_address[target.data_ptr() + size])
+            received.append(parts[0] if len(parts) == 1 else torch.cat(parts))
+        return received
 
     def commit(self) -> None:
         """Copy the weights to their destinations. This involves no peer, so a peer's failure cannot interrupt it."""

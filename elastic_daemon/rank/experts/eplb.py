@@ -24,14 +24,16 @@ from vllm.distributed.parallel_state import get_dp_group, get_ep_group, get_eplb
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 from vllm.utils.gpu_sync_debug import gpu_sync_allowed
 
+from elastic_daemon.errors import PeerLost
 from elastic_daemon.placement import IntArray, Load, rebalance
 from elastic_daemon.placement.balance import REBALANCE_TOKENS, LoadAccumulator
 from elastic_daemon.placement.replica_choice import ReplicaRoutes, choose_replicas, reroute
 from elastic_daemon.placement.transfers import plan_transfers, take_concurrent_layers
 from elastic_daemon.rank.distributed.epoch_groups import PlaceholderProcessGroup, byte_view
-from elastic_daemon.rank.distributed.expert_transfer import ExpertTransfer, total_bytes
+from elastic_daemon.rank.distributed.expert_transfer import ExpertTransfer, ReceivedWeights, total_bytes
 from elastic_daemon.rank.experts.respread import MoveResult
 from elastic_daemon.rank.experts.slots import SlotAssignment
+from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.rank.warmup_sizes import TRITON_ALIGNMENT
 from elastic_daemon.vllm_compat.overrides import override_attrs
 
@@ -92,6 +94,7 @@ class ElasticEplbState(EplbState):
     on_change: Callable[[], None] | None = None  # called on all ranks after balancing has moved experts
     on_load: Callable[[IntArray, tuple[float, ...] | None], None] | None = None  # called on the first EP rank only
     rebalance_paused = False  # set on all ranks while a respread moves experts
+    weight_checker: WeightChecker | None = None  # set on all ranks or on none, before the first placement
     _pending_move: _PendingMove | None = None
     _transfer: ExpertTransfer
     _load_accumulator: LoadAccumulator
@@ -123,7 +126,8 @@ class ElasticEplbState(EplbState):
         state = self._state
         if first:
             state.communicator, state.expert_buffer = None, []  # vLLM's buffer fits only layers like the first
-            self._transfer = ExpertTransfer(get_eplb_group(), max(map(total_bytes, model.expert_weights)))
+            sizes = (total_bytes(self._get_slot_bytes(layer)) for layer in range(model.num_moe_layers))
+            self._transfer = ExpertTransfer(get_eplb_group(), max(sizes))
         layers, physical = physical_to_logical.shape
         if first or physical != state.physical_to_logical_map.shape[1]:
             self._resize(state, layers, physical)
@@ -206,7 +210,7 @@ class ElasticEplbState(EplbState):
     def move_layers(self, layers: tuple[int, ...]) -> MoveResult:
         """Move the first of `layers` to the target, with as many of the following ones as can move concurrently.
 
-        This is a collective. If it raises PeerLost, no layer has changed.
+        This is a collective. If it raises PeerLost or WeightsChanged, no layer has changed.
         """
         state, move, group = self._state, self._pending_move, get_ep_group()
         assert move is not None
@@ -218,19 +222,27 @@ class ElasticEplbState(EplbState):
         receives: list[list[torch.Tensor]] = [[] for _ in ranks]
         local_copies: list[tuple[torch.Tensor, torch.Tensor]] = []
         sent_bytes: Counter[int] = Counter()
+        used_slots: set[tuple[int, int]] = set()  # also those overwritten: their damage has reached the KV caches
+        arriving: list[tuple[int, list[torch.Tensor]]] = []
         for layer, transfers in moving.items():
-            weights = [byte_view(part).view(len(part), -1) for part in state.model.expert_weights[layer]]
+            weights = self._get_slot_bytes(layer)
             expert_bytes = total_bytes(weights) // len(weights[0])
             for sender, slot, receiver, (first, *others) in transfers:
                 sent_bytes[sender] += expert_bytes
                 if sender == own_rank:
                     sends[receiver] += [part[slot] for part in weights]
+                    used_slots.add((layer, slot))
                 if receiver == own_rank:
-                    receives[sender] += [part[first] for part in weights]
+                    arriving.append((layer, [part[first] for part in weights]))
+                    receives[sender] += arriving[-1][1]
+                    used_slots.update((layer, target) for target in (first, *others))
                     local_copies += [(part[other], part[first]) for other, part in product(others, weights)]
 
         self._call_transfer_hook(moving, "transfer")
+        if self.weight_checker is not None:
+            self.weight_checker.require_intact(used_slots)
         received = self._transfer.exchange(sends, receives, max(sent_bytes.values(), default=0))
+        self._verify_received(received, arriving)
         self._call_transfer_hook(moving, "commit")
         received.commit()
         for target, source in local_copies:
@@ -239,6 +251,20 @@ class ElasticEplbState(EplbState):
             move.routes.commit(state, layer)
         self._call_transfer_hook(moving, "done")
         return MoveResult(len(moving), sum(total_bytes(receives[sender]) for sender in ranks if sender != own_rank))
+
+    def _get_slot_bytes(self, layer: int) -> list[torch.Tensor]:
+        """Return all that moves with an expert, which includes its reference checksums, as [slots, bytes]."""
+        if self.weight_checker is not None and self.weight_checker.experts:
+            return self.weight_checker.experts[layer].slot_bytes
+        return [byte_view(part).view(len(part), -1) for part in self._state.model.expert_weights[layer]]
+
+    def _verify_received(self, received: ReceivedWeights, arriving: list[tuple[int, list[torch.Tensor]]]) -> None:
+        """Raise PeerLost unless each expert matches the reference that came with it."""
+        if self.weight_checker is None or not arriving:
+            return
+        experts = self.weight_checker.experts
+        if torch.stack([experts[layer].differs(received.get_received(parts)) for layer, parts in arriving]).any():
+            raise PeerLost("an expert was damaged on its way from another rank")
 
     def rearrange(
         self,
@@ -290,8 +316,9 @@ class ElasticEplbState(EplbState):
         """Return the group's token count for each logical expert, [layers, experts]. Raises PeerLost."""
         model = state.model
         load = torch.zeros((model.num_moe_layers, model.num_logical_experts), dtype=torch.int64, device=self.device)
+        experts = state.physical_to_logical_map.clamp(min=0)  # an empty slot has no load
         for steps in state.expert_load_window.split(LOAD_WINDOW_CHUNK_STEPS):
-            load.scatter_add_(1, state.physical_to_logical_map, steps.sum(dim=0, dtype=torch.int64))
+            load.scatter_add_(1, experts, steps.sum(dim=0, dtype=torch.int64))
         config = self.parallel_config.eplb_config
         if config.window_size <= config.step_interval:  # or an idle rank would report the same tokens again
             state.expert_load_window.zero_()

@@ -46,19 +46,20 @@ class _StagedBatch:
     """Cloned slots that wait for the writer thread."""
 
     epoch: int
-    slots: tuple[tuple[SlotRequest, Weights], ...]
+    slots: tuple[tuple[SlotRequest, Weights, torch.Tensor | None], ...]  # each with its reference, if there is one
     expert_map: torch.Tensor  # at the time of cloning
     copied_event: torch.cuda.Event | None  # None on CPU, where cloning is synchronous
     started_at: float
     remaining: deque[SlotRequest]  # the rest of this batch's request, which a newer one may have replaced
 
-    def fetch_to_host(self) -> Iterator[tuple[tuple[int, int], Weights]]:
-        """Yield (layer, expert) and CPU weights, skipping experts that had already left their slot."""
+    def fetch_to_host(self) -> Iterator[tuple[SlotRequest, Weights, torch.Tensor | None]]:
+        """Yield `slots` on the CPU, skipping experts that had already left their slot."""
         with self._stream():
             expert_map = self.expert_map.cpu()
-            for (layer, slot, expert), weights in self.slots:
+            for (layer, slot, expert), weights, reference in self.slots:
                 if int(expert_map[layer, slot]) == expert:
-                    yield (layer, expert), {name: part.cpu() for name, part in weights.items()}
+                    on_host = {name: part.cpu() for name, part in weights.items()}
+                    yield (layer, slot, expert), on_host, None if reference is None else reference.cpu()
                 else:
                     log.info("expert_not_stored", layer=layer, expert=expert, because="the expert has left its slot")
 
@@ -98,6 +99,7 @@ class HostCopyWriter:
         self._is_failing = False  # limits error logs, because the controller keeps retrying
         self._staged: queue.SimpleQueue[_StagedBatch] = queue.SimpleQueue()
         self._is_writing = threading.Event()
+        self._mismatches: deque[tuple[int, int]] = deque()  # (layer, slot) of clones that the writer has refused
         # Start now: the first request follows a loss, and failing to start a thread then would kill a survivor.
         threading.Thread(target=self._run_writer, name="host-copies", daemon=True).start()
 
@@ -112,7 +114,12 @@ class HostCopyWriter:
         self._is_failing = False
 
     def stage(self) -> None:
-        """Clone the next batch, unless the previous one is still being written."""
+        """Clone the next batch, unless the previous one is still being written.
+
+        Raises WeightsChanged if an earlier clone did not match its reference, and its slot is damaged.
+        """
+        if self._mismatches and self._slots.checker is not None:
+            self._slots.checker.require_intact([self._mismatches.popleft() for _ in range(len(self._mismatches))])
         if not self._pending or self._is_writing.is_set():
             return
         remaining = len(self._pending)
@@ -127,12 +134,13 @@ class HostCopyWriter:
 
     def _clone_next_batch(self) -> _StagedBatch:
         started, expert_map = time.monotonic(), self._get_expert_map()
-        staged: list[tuple[SlotRequest, Weights]] = []
-        size = 0
+        staged: list[tuple[SlotRequest, Weights, torch.Tensor | None]] = []
+        size, checker = 0, self._slots.checker
         while self._pending and size < STAGED_BYTES:
             layer, slot, expert = self._pending.popleft()
             weights = self._slots.clone_slot(layer, slot)
-            staged.append(((layer, slot, expert), weights))
+            reference = None if checker is None else checker.experts[layer].values[slot].clone()
+            staged.append(((layer, slot, expert), weights, reference))
             size += sum(tensor.nbytes for tensor in weights.values())
         copied = torch.cuda.current_stream(expert_map.device).record_event() if expert_map.is_cuda else None
         return _StagedBatch(self._epoch, tuple(staged), expert_map, copied, started, self._pending)
@@ -148,9 +156,13 @@ class HostCopyWriter:
         stored: list[tuple[int, int]] = []
         size = 0
         try:
-            for key, weights in staged.fetch_to_host():
-                size += self._copies.write(*key, weights)
-                stored.append(key)
+            for (layer, slot, expert), weights, reference in staged.fetch_to_host():
+                if self._matches(layer, weights, reference):
+                    size += self._copies.write(layer, expert, weights)
+                    stored.append((layer, expert))
+                else:  # the file's digest would certify the damage
+                    log.warning("expert_not_stored", layer=layer, expert=expert, because="its weights have changed")
+                    self._mismatches.append((layer, slot))
         except Exception as error:  # usually out of space or memory; the thread must survive for the next request
             self._log_failure(error, len(stored), len(staged.slots) - len(stored) + len(staged.remaining))
             staged.remaining.clear()  # safe: the main thread takes nothing from it during a write
@@ -167,6 +179,10 @@ class HostCopyWriter:
         )
         if stored:
             self._send(p.RankStored(*self._identity, staged.epoch, tuple(stored), seconds, size))
+
+    def _matches(self, layer: int, weights: Weights, reference: torch.Tensor | None) -> bool:
+        checker = self._slots.checker
+        return checker is None or reference is None or torch.equal(checker.experts[layer].compute(weights), reference)
 
     def _log_failure(self, error: Exception, stored: int, remaining: int) -> None:
         emit = log.debug if self._is_failing else log.error

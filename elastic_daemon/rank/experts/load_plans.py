@@ -23,7 +23,8 @@ import structlog
 import torch
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
-from elastic_daemon.checkpoint.host_copy_files import WORD_BYTES, Weights, as_bytes
+from elastic_daemon.checkpoint.checksums import WORD_BYTES
+from elastic_daemon.checkpoint.host_copy_files import Weights, as_bytes
 from elastic_daemon.rank.experts.checkpoint import RawExpert, TensorRole
 from elastic_daemon.rank.experts.loader_hooks import observe_loader, redirect_expert_loads
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
@@ -43,7 +44,12 @@ class PermutationLoadPlan:
 
     def fill(self, slots: ExpertSlots, experts: Mapping[SlotAssignment, RawExpert]) -> None:
         for target, raw in experts.items():
-            self._write(slots.get_slot_weights(target.layer, target.slot), raw)
+            weights = slots.get_slot_weights(target.layer, target.slot)
+            if slots.checker is None:
+                self._write(weights, raw)
+            else:  # the reference must not be taken from the slot
+                self._write(staged := {name: torch.empty_like(part) for name, part in weights.items()}, raw)
+                slots.fill(target, staged)
 
     def _write(self, slot: Weights, raw: RawExpert) -> None:
         source = _concat_blocks(raw[role] for role in self.roles)

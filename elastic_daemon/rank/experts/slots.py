@@ -37,6 +37,7 @@ from elastic_daemon.rank.experts.checkpoint import (
 )
 from elastic_daemon.rank.experts.exchange import describe_exchange_format
 from elastic_daemon.rank.experts.loader_hooks import ActivationScales, apply_activation_scales, redirect_expert_loads
+from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.vllm_compat.overrides import override_attrs
 
 SCRATCH_BYTES = 256 << 20  # of experts that are loaded at once: weights and KV cache leave little GPU memory
@@ -101,6 +102,7 @@ class ExpertSlots:
         self._layers: list[RoutedExperts] = []
         self._sources: list[LayerSource] = []
         self.on_progress: Callable[[], None] = lambda: None  # called whenever a load advances
+        self.checker: WeightChecker | None = None  # set after the startup checks, which overwrite slots temporarily
         # Cached because a recovery needs them twice per expert, while its reader threads wait for the GIL.
         self._cached_params = functools.cache(lambda layer: _get_expert_params(self._layers[layer]))
 
@@ -133,16 +135,22 @@ class ExpertSlots:
         """Return views of the slot's weights, in kernel layout. Thread-safe."""
         return _select_row(self._cached_params(layer), slot)
 
+    def get_all_weights(self) -> list[tuple[str, Weights]]:
+        """Return each layer's name, and its weights with one row per slot."""
+        return [(layer.layer_name, self._cached_params(index)) for index, layer in enumerate(self._layers)]
+
     def fill(self, target: SlotAssignment, weights: Weights) -> int:
-        """Copy weights in kernel layout into a slot, and return the bytes written."""
+        """Copy weights in kernel layout into a slot, renew its reference, and return the bytes written."""
         parameters = self.get_slot_weights(target.layer, target.slot)
         for name, parameter in parameters.items():
             parameter.copy_(weights[name])
+        if self.checker is not None:
+            self.checker.renew(target.layer, target.slot, weights)
         return sum(parameter.nbytes for parameter in parameters.values())
 
     def clear(self, target: SlotAssignment) -> None:
-        for weights in self.get_slot_weights(target.layer, target.slot).values():
-            weights.zero_()
+        weights = self.get_slot_weights(target.layer, target.slot)
+        self.fill(target, {name: torch.zeros_like(part) for name, part in weights.items()})
 
     def copy_to_host(self, layer: int, slot: int) -> dict[str, torch.Tensor]:
         return {name: weights.to("cpu", copy=True) for name, weights in self.get_slot_weights(layer, slot).items()}
@@ -224,11 +232,7 @@ class ExpertSlots:
         layer, source = self._layers[index], self._sources[index]
         # Balancing can give a rank two replicas of an expert, which share a row.
         rows = {expert: row for row, expert in enumerate(dict.fromkeys(target.expert for target in batch))}
-        with set_default_torch_dtype(source.dtype), next(layer.parameters()).device:
-            scratch = _make_scratch_layer(layer, source.initial_config, len(rows))
-            load(scratch, rows)
-            with apply_activation_scales(scratch, source.scales):
-                scratch.quant_method.process_weights_after_loading(scratch)
+        scratch = self._build_layer(index, source.initial_config, load, rows)
         processed = _get_expert_params(scratch)
         # Break the cycle layer -> parameter -> loader -> layer, or device memory would wait for the collector.
         vars(scratch).clear()
@@ -238,6 +242,23 @@ class ExpertSlots:
                 "expert cannot be reloaded"
             )
         return {target: _select_row(processed, rows[target.expert]) for target in batch}
+
+    def load_separate_layer(self, index: int, expert: int, config: FusedMoEConfig) -> RoutedExperts:
+        """Return a copy of a layer, with its own kernel for `config`, that holds only `expert`."""
+        source = self._sources[index]
+        tensors = source.checkpoint.iter_tensors(source.index, [expert])
+        return self._build_layer(index, config, functools.partial(self.load_by_model, index, tensors), {expert: 0})
+
+    def _build_layer(
+        self, index: int, config: FusedMoEConfig, load: ScratchLoadFn, rows: Mapping[int, int]
+    ) -> RoutedExperts:
+        layer, source = self._layers[index], self._sources[index]
+        with set_default_torch_dtype(source.dtype), next(layer.parameters()).device:
+            scratch = _make_scratch_layer(layer, config, len(rows))
+            load(scratch, rows)
+            with apply_activation_scales(scratch, source.scales):
+                scratch.quant_method.process_weights_after_loading(scratch)
+        return scratch
 
     def get_layer_kind(self, layer: int) -> tuple[object, ...]:
         """Return a key that is equal for layers that load and store their experts in the same way."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import structlog
@@ -217,6 +217,7 @@ class DenseLoRAModelManager(LRUCacheLoRAModelManager):
     """
 
     supported_lora_modules: list[str]
+    on_activated: Callable[[int, LoRAModel], None] | None = None  # called with the slot, once it holds the adapter
     _spare_slots = 0
 
     @property
@@ -237,6 +238,12 @@ class DenseLoRAModelManager(LRUCacheLoRAModelManager):
         self._shard = TPShard(group.rank_in_group, group.world_size)
         if self._shard.count > 1:
             self._enable_sequence_parallel()
+
+    def activate_adapter(self, lora_id: int) -> bool:
+        activated: bool = super().activate_adapter(lora_id)
+        if activated and self.on_activated is not None:
+            self.on_activated(self.lora_index_to_id.index(lora_id), self._registered_adapters[lora_id])
+        return activated
 
     def remap_adapter(self, adapter: LoRAModel) -> None:
         """Convert an adapter from the checkpoint's layout to vLLM's. Raises ConfigError if a part would be ignored."""
@@ -311,6 +318,10 @@ class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
         """Wrap the sampling of a step with these hidden states, so that prompt logprobs use the right adapters."""
         manager: DenseLoRAModelManager = self._adapter_manager
         return manager.prompt_logprobs_context(hidden_states)
+
+    def observe_activations(self, on_activated: Callable[[int, LoRAModel], None]) -> None:
+        """Report every write to a LoRA slot, with the slot and its new adapter."""
+        self._adapter_manager.on_activated = on_activated
 
     def verify_adapters_applied(self, runner: Any, num_tokens: int) -> None:
         """Run a dummy step before graph capture. Raises ConfigError if the model bypasses a part of an adapter."""

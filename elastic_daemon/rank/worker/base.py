@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, cast
@@ -28,7 +28,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller.protocol import Layout
-from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad, initial
+from elastic_daemon.placement import EMPTY, IntArray, Load, Placement, SlotLoad, initial
 from elastic_daemon.rank.cuda_graphs.static_outputs import StaticMoEOutputs
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections, EpochGroups
 from elastic_daemon.rank.distributed.tp_groups import TPEpochGroups, TPShard
@@ -49,6 +49,8 @@ from elastic_daemon.rank.experts.verify import MoELayerCoverageCheck, verify_for
 from elastic_daemon.rank.fault_injection import make_transfer_fault_hook
 from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage
 from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
+from elastic_daemon.rank.integrity.model_weights import ModelWeightChecker
+from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.rank.lora.manager import ElasticWorkerLoRAManager, strip_lora_layers
 from elastic_daemon.rank.warmup_sizes import get_group_token_counts, get_local_token_counts, get_warmup_group_sizes
 from elastic_daemon.rank.worker.abort_cleanup import ModelStepState
@@ -75,6 +77,7 @@ class ElasticModelRunner:
     device: torch.device
     eplb_state: ElasticEplbState
     expert_slots: ExpertSlots
+    weight_checker: ModelWeightChecker | None = None
     _moe_model: MixtureOfExperts
     _step_state: ModelStepState
     execute_model_state: Any
@@ -146,6 +149,10 @@ class ElasticModelRunner:
         self.expert_slots = self._loaded_models.slots
         self.eplb_state = ElasticEplbState(self.parallel_config, self.device)
         plan = get_rank_plan(self.vllm_config)
+        if plan.integrity_checks:
+            slots = self.expert_slots if self.parallel_config.enable_eplb else None
+            self.weight_checker = ModelWeightChecker(self._loaded_models.models, slots, self.device)
+            self.eplb_state.weight_checker = self.weight_checker
         self.eplb_state.on_transfer = make_transfer_fault_hook(plan.rank)
         num_slots = get_ep_group().world_size * plan.slots_per_shard
         table = self._loaded_models.placement.physical_to_logical()[:, :num_slots]
@@ -177,6 +184,7 @@ class ElasticWorker:
     groups: EpochGroups
     determine_available_memory: Callable[[], int]
     stream_counters: StreamCounters | None = None
+    weight_checker: WeightChecker | None = None
 
     def install_groups(self, device: torch.device) -> None:
         """Replace vLLM's single-process groups with groups that an epoch can bind."""
@@ -341,6 +349,17 @@ class ElasticWorker:
             with set_current_vllm_config(self.vllm_config):
                 self.direct_loader = DirectLoader.create(slots, self.get_shard_expert_map(), num_peers)
 
+    def start_weight_checks(self, constants: Mapping[str, torch.Tensor]) -> WeightChecker:
+        """Complete the references that were taken at load, and add `constants`. Called once, after all warm-up."""
+        runner = self.model_runner
+        checker: ModelWeightChecker = runner.weight_checker
+        checker.add_derived_weights(runner.lora_manager if self.vllm_config.lora_config is not None else None)
+        checker.add_dense(constants)
+        if checker.experts:
+            runner.expert_slots.checker = checker
+        self.weight_checker = checker
+        return checker
+
     def load_experts(self, loads: Iterable[SlotLoad], copies: HostCopies | None) -> LoadResult:
         """Load the experts of a repair plan, while the rank is parked."""
         loads = tuple(loads)
@@ -411,6 +430,12 @@ class ElasticWorker:
         self.groups.bind(connections)
         self.groups.set_topology(hosts)
         self.apply_placement(placement, expert_load)
+        slots: ExpertSlots = self.model_runner.expert_slots
+        if slots.checker is not None:  # a repair leaves a damaged slot empty if its expert has another replica
+            index, count = self._shard_slots
+            expert_map = placement.physical_to_logical()[:, index * count : (index + 1) * count]
+            for layer, slot in np.argwhere(expert_map == EMPTY).tolist():
+                slots.clear(SlotAssignment(layer, slot, EMPTY))
 
     def apply_placement(self, placement: Placement, expert_load: Load | None = None) -> None:
         """Reconfigure the MoE layers and routing tables for `placement` and the currently bound group."""

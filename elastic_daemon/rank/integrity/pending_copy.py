@@ -1,0 +1,17 @@
+"""Reads a result of the device without making the host wait."""
+
+from __future__ import annotations
+
+import torch
+
+
+class PendingCopy:
+    """A copy of `tensor` to the host, queued on the current stream. A CPU tensor is not copied."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self._tensor = tensor.to("cpu", non_blocking=True)  # allocates pinned memory
+        self._copied = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+
+    def poll(self) -> torch.Tensor | None:
+        """Return the copy, or None if the device has not made it yet."""
+        return self._tensor if self._copied is None or self._copied.query() else None

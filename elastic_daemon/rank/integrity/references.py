@@ -1,0 +1,115 @@
+"""Reference checksums of tensors, which are split into pieces that take little time and scratch memory to read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+import torch
+
+from elastic_daemon.checkpoint.checksums import WORD_BYTES, as_words, checksum, checksum_words, get_row_bytes
+from elastic_daemon.checkpoint.host_copy_files import Weights, as_bytes
+
+CPU_PIECE_BYTES = 2 << 20
+GPU_PIECE_BYTES = 128 << 20  # takes a GPU longer to read than the host needs to launch the kernels
+COPIED_PIECE_BYTES = 1 << 20  # for tensors that torch copies to sum them: strided, or with rows of narrow words
+MAX_PIECE_ROWS = 1 << 17  # each takes 8 bytes of scratch memory
+
+
+@dataclass(frozen=True)
+class Piece:
+    """The same part of one tensor in consecutive slots."""
+
+    name: str
+    slots: range
+    content: torch.Tensor  # a view of the weights, [slots, ...]
+    words: torch.Tensor | None  # the same, unless the weights must be copied to be read as words
+    reference: torch.Tensor  # a view, with one value per slot
+
+    def compute(self) -> torch.Tensor:
+        return checksum_words(as_words(self.content) if self.words is None else self.words)
+
+
+class _SplitTensor:
+    """A tensor, [slots, ...], whose slots are divided into parts with one checksum each."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self._order = sorted(range(tensor.dim() - 1), key=lambda dim: -tensor.stride(dim + 1))
+        self.content = tensor.detach().permute(0, *(dim + 1 for dim in self._order))  # undoes a transposition
+        row_bytes, is_contiguous = get_row_bytes(self.content), self.content.is_contiguous()
+        if is_contiguous:
+            flat = self.content.as_strided((tensor.numel(),), (1,))
+            self.content = flat.view(torch.uint8).view(len(tensor), -1, row_bytes)
+        elif tensor.dim() == 1:
+            self.content = self.content[:, None]
+        limit = CPU_PIECE_BYTES if tensor.is_cpu else GPU_PIECE_BYTES
+        if row_bytes % WORD_BYTES or not is_contiguous:
+            limit = min(limit, COPIED_PIECE_BYTES)
+        limit = min(limit, MAX_PIECE_ROWS * row_bytes)
+        self.part_length = max(1, limit // self.content[0, 0].nbytes)
+        self.slots_per_piece = max(1, limit // self.content[0].nbytes)
+
+    def compute(self, weights: torch.Tensor) -> list[torch.Tensor]:
+        """Return the checksums of the parts of one slot's weights: shaped like a slot, or its bytes in memory."""
+        if weights.dim() == len(self._order):
+            weights = weights.permute(self._order)
+        shaped = as_bytes(weights).view(self.content.dtype).view(self.content.shape[1:])
+        return [checksum(part) for part in shaped.split(self.part_length)]
+
+
+class SlotReferences:
+    """The references of tensors that have one row per slot, taken from their present content.
+
+    `values` has one row per slot too, so it can be moved like another of the tensors. It is only ever read and written
+    on the device, in stream order with the weights, so a queued comparison never sees one changed without the other.
+    """
+
+    @torch.inference_mode(False)  # otherwise `values` could only be modified in inference mode
+    def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
+        self._tensors = {name: _SplitTensor(tensor) for name, tensor in tensors.items()}
+        parts = [
+            (name, part, split.slots_per_piece)
+            for name, split in self._tensors.items()
+            for part in split.content.split(split.part_length, dim=1)
+        ]
+        first = parts[0][1]
+        self.values = torch.empty(len(first), len(parts), dtype=torch.int64, device=first.device)
+        self.pieces = [
+            piece
+            for references, (name, part, step) in zip(self.values.unbind(1), parts, strict=True)
+            for piece in _make_pieces(name, part, references, step)
+        ]
+        for piece in self.pieces:
+            piece.reference.copy_(piece.compute())
+
+    @property
+    def slot_bytes(self) -> list[torch.Tensor]:
+        """Views of all tensors and, last, of the references, as [slots, bytes]. The tensors must be contiguous."""
+        return [*(split.content.flatten(1) for split in self._tensors.values()), self.values.view(torch.uint8)]
+
+    def compute(self, weights: Weights) -> torch.Tensor:
+        """Return the row of `values` for a slot that holds `weights`, on their device."""
+        return self._compute(weights[name] for name in self._tensors)
+
+    def compute_slot(self, slot: int) -> torch.Tensor:
+        """Return the row of `values` for the present content of a slot."""
+        splits = self._tensors.values()
+        return torch.cat([checksum(part) for s in splits for part in s.content[slot].split(s.part_length)])
+
+    def differs(self, parts: list[torch.Tensor]) -> torch.Tensor:
+        """Return whether one row of each of `slot_bytes`, or a copy, contradicts its own reference. One element."""
+        *weights, reference = parts
+        return (self._compute(weights).view(torch.uint8) != reference).any()
+
+    def _compute(self, weights: Iterable[torch.Tensor]) -> torch.Tensor:
+        pairs = zip(self._tensors.values(), weights, strict=True)
+        return torch.cat([value for split, tensor in pairs for value in split.compute(tensor)])
+
+
+def _make_pieces(name: str, part: torch.Tensor, references: torch.Tensor, step: int) -> Iterator[Piece]:
+    for first in range(0, len(part), step):
+        content = part[first : first + step]
+        words = as_words(content)
+        is_view = words.data_ptr() == content.data_ptr()
+        slots = range(first, first + len(content))
+        yield Piece(name, slots, content, words if is_view else None, references[first : first + step])
