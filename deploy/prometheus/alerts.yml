@@ -134,6 +134,46 @@ groups:
           description: "Signal {{ $labels.signal }}. The event `verdict` has the evidence."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gpu-excluded"
 
+      - alert: CorruptionDetected
+        expr: increase(elastic_corruptions_total[10m]) > 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} may have sent wrong answers"
+          description: "A rank failed its {{ $labels.cause }}; the action was {{ $labels.action }}. The event corruption_detected has the GPU and the time of the last good check."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#corruption-detected"
+
+      - alert: AuditInconclusive
+        expr: increase(elastic_integrity_inconclusive_audits_total[10m]) > 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }}: ranks compute different results from the same input"
+          description: "No majority identifies the faulty GPU, so it keeps serving. The event audit_inconclusive names the candidates."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#audit-inconclusive"
+
+      - alert: NonFiniteLogits
+        expr: increase(elastic_non_finite_logits_total{outcome=~"retried|failed"}[10m]) > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }}: requests had NaN or infinite logits, but the weights are intact"
+          description: "The outcome was {{ $labels.outcome }}. The model may overflow in its dtype, or a GPU may have transient faults."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#non-finite-logits"
+
+      - alert: IntegrityCheckOverdue
+        expr: elastic_integrity_check_age_seconds > 3 * elastic_integrity_period_seconds + 60
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }}: a rank's weights are not being checked"
+          description: "Corruption on it would go unnoticed. /health has the last check of each rank."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#integrity-check-overdue"
+
       - alert: ControlLoopSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(elastic_control_loop_lag_seconds_bucket[5m]))) > 0.05
         for: 5m

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import assert_never
@@ -17,6 +18,7 @@ from elastic_daemon.process.event_loop_liveness import HangDetector
 from elastic_daemon.process.exit_status import may_be_caused_by_request
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.telemetry.integrity import NonFiniteLog
 from elastic_daemon.telemetry.metrics import MOVED_TOKEN_LABELS, Metrics
 from elastic_daemon.wire.control_server import FrontendPeer
 from elastic_daemon.wire.frontend_messages import (
@@ -55,6 +57,7 @@ class FrontendLink:
         self._events = events
         self._metrics = metrics
         self._dispatch = dispatch
+        self._non_finite = NonFiniteLog(events, metrics.integrity)
         self._refused_total: int | None = None  # None until the current front end's first report
         self._settings: FrontendSettings | None = None
         self._unacked_settings = 0
@@ -177,6 +180,7 @@ class FrontendLink:
             self.recoveries.add_tokens(incarnation, tokens)
             for how, count in tokens.items():
                 self._metrics.moved_tokens.labels(how).inc(count)
+        self._non_finite.add(stats.non_finite_logits, time.monotonic())
         if stats.load is not None:
             self._dispatch(stats.load)
 

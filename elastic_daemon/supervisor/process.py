@@ -315,7 +315,7 @@ class Supervisor:
             model_info.tp_size,
             model_info.valid_tp_sizes,
         )
-        self._controller = Controller(self._policy, time.monotonic(), self._gpus)
+        self._controller = Controller(self._policy, time.monotonic(), self._gpus, time.time() - time.monotonic())
         self._nodes.can_serve_without = self._controller.can_serve_without
         self._nodes.unready_reason = self._controller.node_unready_reason
         return self._controller
@@ -618,6 +618,8 @@ class Supervisor:
                 case p.StartRank():
                     self._tasks.spawn(self._launcher.start_rank(action))
                 case p.KillRank():
+                    if action.corrupted:  # its requests did not cause its exit
+                        self.clear_suspicion(action.incarnation)
                     self._launcher.kill_rank(action)
                 case p.PlanSpread():
                     self._tasks.spawn(self._plan_respread(action))
@@ -631,6 +633,7 @@ class Supervisor:
                     self._processes.kill_frontend()
                 case p.RecordEvent():
                     self.events.record(action.name, action.fields)
+                    self.metrics.integrity.record_event(action.name, action.fields)
                 case p.RecoveryDone():
                     self._record_recovery(action.report)
                 case p.OperationChanged():

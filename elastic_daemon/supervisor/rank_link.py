@@ -72,7 +72,7 @@ class RankLinks:
             return self._frontend.add_ready_response(peer.incarnation, message.response)
         if isinstance(message, p.RankFailed):
             self._frontend.report_exit_cause((peer.rank, peer.incarnation), message.error)
-        self._metrics.record_rank_loads(message)
+        self._metrics.record_rank_event(message)
         self._dispatch(message)
 
     def remove_rank(self, identity: p.Identity) -> None:

@@ -24,15 +24,16 @@ WARNING_EVENTS: Final = frozenset({
     "regroup_failed", "reload_failed", "runtime_dir_lost", "spread_late", "standstill", "start_outlasts_hold",
     "supervisor_replaced", "supervisor_stalled", "target_ignored", "upgrade_failed", "verdict", "verdict_reconsidered",
     "verdict_refused", "watchdog_down", "leader_deposed", "kubernetes_api_failed", "host_leave_refused",
-    "host_eviction_refused", "host_not_replaced", "kv_transfer_abandoned", "autoscale_blocked",
+    "host_eviction_refused", "host_not_replaced", "kv_transfer_abandoned", "autoscale_blocked", "audit_inconclusive",
+    "non_finite_logits",
 })  # fmt: skip
 """Events that an operator should look at."""
 
 ERROR_EVENTS: Final = frozenset({
     "exit", "frontend_exited", "frontend_hung", "hold_over", "requests_given_up", "requests_lost", "stopped",
-    "unavailable",
+    "unavailable", "corruption_detected",
 })  # fmt: skip
-"""Events that mean lost service or lost requests."""
+"""Events that mean lost service, lost requests or wrong output."""
 
 INFO_OVERRIDES: Final[Mapping[str, tuple[str, frozenset[object]]]] = {
     "exit": ("code", frozenset({0})),

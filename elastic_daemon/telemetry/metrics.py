@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -14,6 +15,7 @@ from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import (
     AutoscaleReport,
+    RankChecked,
     RankEvent,
     RankRegrouped,
     RankRespread,
@@ -22,6 +24,7 @@ from elastic_daemon.controller.protocol import (
 )
 from elastic_daemon.placement import Source
 from elastic_daemon.telemetry.exposition import RegistryRenderer
+from elastic_daemon.telemetry.integrity import IntegrityMetrics
 
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4"
 LAG_SAMPLE_INTERVAL_S = 0.1
@@ -115,6 +118,7 @@ class Metrics:
         self._load_seconds = counter("elastic_expert_load_seconds_total", "Seconds spent loading experts", ["source"])
         self.refused = counter("elastic_requests_refused_total", "Requests that would have waited too long (503)")
         self.lost = counter("elastic_requests_lost_total", "Requests that failed or were truncated")
+        self.integrity = IntegrityMetrics(registry)
         self._autoscale: _AutoscaleMetrics | None = None
         self._scale_downs = 0
 
@@ -131,13 +135,15 @@ class Metrics:
     def record_verdict(self, signal: str, verdict: str) -> None:
         self._verdicts.labels(signal, verdict).inc()
 
-    def record_rank_loads(self, event: RankEvent) -> None:
-        """Count the expert loads that a rank's event reports, if any."""
+    def record_rank_event(self, event: RankEvent) -> None:
+        """Count the expert loads or the integrity check that a rank's event reports, if any."""
         if isinstance(event, RankRegrouped):
             for source, (size, seconds) in event.loaded.items():
                 self.record_expert_load(source, size, seconds)
         elif isinstance(event, RankRespread):
             self.record_expert_load(Source.PEER, event.bytes, event.seconds)
+        elif isinstance(event, RankChecked):
+            self.integrity.record_check(event)
 
     def record_expert_load(self, source: str, size: int, seconds: float) -> None:
         self._load_bytes.labels(source).inc(size)
@@ -179,6 +185,7 @@ class Metrics:
         # NaN before the first placement, because 0 would mean that the next loss needs a disk read.
         self._expert_safety.set(safety if safety is not None else math.nan)
         self._survivable_losses.set(snapshot.survivable_losses if snapshot is not None else math.nan)
+        self.integrity.update(snapshot.ranks if snapshot is not None else (), time.monotonic())
         if snapshot is not None:
             self._epoch.set(snapshot.epoch)
             for state in RankState:

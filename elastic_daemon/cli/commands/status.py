@@ -83,6 +83,8 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
         parts.append(Text(format_autoscale(autoscale)))
     if ranks := body.get("ranks"):
         parts.append(_rank_table(ranks, now))
+        if checks := [row["integrity"] for row in ranks if row.get("integrity")]:
+            parts.append(_render_checks(checks, now))
     if report := body.get("last_recovery"):
         parts.append(Text(f"last recovery: {format_recovery(report)}"))
     return Group(*parts)
@@ -119,6 +121,13 @@ def _rank_table(ranks: list[dict[str, Any]], now: datetime) -> Table:
             Text(_or_dash(row["reason"])),
         )
     return table
+
+
+def _render_checks(checks: list[dict[str, Any]], now: datetime) -> Text:
+    """Describe the integrity checks of the rank that is furthest behind."""
+    age_s = (now - min(datetime.fromisoformat(check["last_check"]) for check in checks)).total_seconds()
+    period_s = max(check["period_s"] for check in checks)
+    return Text(f"integrity checks: every {format_duration(period_s)}, last passed {format_duration(age_s)} ago")
 
 
 def _or_dash(value: object) -> str:

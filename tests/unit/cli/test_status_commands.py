@@ -8,6 +8,7 @@ import re
 import threading
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.errors import DaemonUnreachable
+from tests.support.messages import numbers_in
 from tests.unit.api.fake_control_plane import FakeControlPlane
 from tests.unit.cli.command_line import Server, run, serving
 from watchdog import cli as watchdog_cli
@@ -118,6 +120,16 @@ def test_status_shows_all_fields(socket_dir: Path, capsys: pytest.CaptureFixture
         "last recovery: shrink to epoch 7, lost rank 2 (rank 2: process ended): "
         "detect 1.2, fence 2.0, total 88.4 ms; requests: 9 kept, 3 replayed, 0 restarted, 0 lost"
     )
+
+
+def test_status_shows_the_oldest_integrity_check() -> None:
+    view = Plane().health()
+    assert view.snapshot is not None
+    recent = RankHealth(0, RankState.ACTIVE, 0.0, None, 1, check_period_s=9.0, checked_at=999.0)
+    ranks = (recent, replace(recent, rank=1, check_period_s=4.0, checked_at=993.0))
+    body = replace(view, snapshot=replace(view.snapshot, ranks=ranks), wall_clock_offset=0.0).to_json()
+    *_, checks, _recovery = render_status(body, datetime.fromtimestamp(1000, UTC)).renderables
+    assert numbers_in(str(checks)) == [9, 7]
 
 
 def test_status_reports_too_few_ranks():

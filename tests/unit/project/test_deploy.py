@@ -19,6 +19,7 @@ from elastic_daemon.controller.protocol import RecoveryKind
 from elastic_daemon.controller.recovery_record import RecoveryPhase
 from elastic_daemon.placement import Source
 from elastic_daemon.telemetry.exposition import RegistryRenderer
+from elastic_daemon.telemetry.integrity import NON_FINITE_OUTCOMES
 from elastic_daemon.telemetry.metrics import PRESERVED_LABELS, Metrics
 from tests.support.documents import ROOT
 from tests.unit.api.fake_control_plane import AUTOSCALE_POLICY, FakeControlPlane
@@ -43,6 +44,7 @@ VALUES = {
     ("elastic_requests_preserved_total", "how"): set(PRESERVED_LABELS),
     ("elastic_expert_load_bytes_total", "source"): {source.value for source in Source},
     ("elastic_expert_load_seconds_total", "source"): {source.value for source in Source},
+    ("elastic_non_finite_logits_total", "outcome"): set(NON_FINITE_OUTCOMES),
     ("elastic_watchdog_verdicts_total", "verdict"): {"ok", "suspect", "drain", "exclude", "restart-rank"},
 }
 

@@ -164,6 +164,16 @@ async def test_rank_failure_is_reported_as_a_crash(pair: tuple[RecordingSupervis
     rank.close()
 
 
+async def test_requests_are_not_blamed_for_a_corrupted_rank(pair: tuple[RecordingSupervisor, Child]) -> None:
+    supervisor, front_end = pair
+    supervisor.publish(SNAPSHOT)
+    await front_end.receive()
+    killed: list[p.KillRank] = []
+    supervisor._launcher = SimpleNamespace(kill_rank=killed.append)
+    supervisor._execute((kill := p.KillRank(1, 12, "its weights have changed", corrupted=True),))
+    assert killed == [kill] and await front_end.receive() == RankExitCause(12, crashed=False)
+
+
 async def test_gpu_fault_retracts_a_crash_report(pair):
     supervisor, front_end = pair
     supervisor.publish(SNAPSHOT)

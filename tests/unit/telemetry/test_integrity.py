@@ -1,0 +1,65 @@
+"""The metrics and events of the integrity checks, from the supervisor's inputs to the exposition."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from unittest.mock import Mock
+
+from prometheus_client import CollectorRegistry
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.membership import RankState
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.settings.sources import SettingsSources
+from elastic_daemon.supervisor.process import Supervisor
+from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.telemetry.integrity import NON_FINITE_EVENT_INTERVAL_S, IntegrityMetrics, NonFiniteLog
+from elastic_daemon.wire.frontend_messages import FrontendStats
+from tests.unit.telemetry.test_metrics import _rendered
+
+
+async def test_the_supervisor_counts_findings_checks_and_requests() -> None:
+    supervisor, front_end = Supervisor(Settings(), SettingsSources({}, {})), Mock()
+    corruption = p.RecordEvent("corruption_detected", {"cause": "checksum", "action": "reload"})
+    supervisor._execute((corruption, p.RecordEvent("audit_inconclusive", {}), p.RecordEvent("gpu_barred", {})))
+    for rank in range(2):
+        supervisor._ranks.on_message(Mock(), p.RankChecked(rank, rank + 1, 1, 0, 4.0, 0.25, ()))
+    supervisor._frontend.on_connect(front_end)
+    supervisor._frontend.on_message(front_end, FrontendStats(0, {}, 0, None, (), non_finite_logits={"failed": 3}))
+    expected = {
+        ("elastic_corruptions_total", "reload,checksum"): 1,
+        ("elastic_corruptions_total", "restart,checksum"): 0,
+        ("elastic_integrity_inconclusive_audits_total", ""): 1,
+        ("elastic_integrity_checks_total", ""): 2,
+        ("elastic_integrity_check_seconds_total", ""): 0.5,
+        ("elastic_non_finite_logits_total", "failed"): 3,
+    }
+    assert _rendered(supervisor.metrics).items() >= expected.items()
+
+
+def test_gauges_follow_the_serving_rank_that_is_furthest_behind() -> None:
+    metrics = IntegrityMetrics(registry := CollectorRegistry())
+
+    def gauges(*ranks: p.RankHealth) -> list[float]:
+        metrics.update(ranks, 100.0)
+        return [registry.get_sample_value(f"elastic_integrity_{name}_seconds") for name in ("period", "check_age")]
+
+    unchecked = p.RankHealth(0, RankState.ACTIVE, 70.0, None, 1)
+    fast = replace(unchecked, check_period_s=4.0, checked_at=99.0)
+    slow = replace(unchecked, state=RankState.SUSPECT, check_period_s=9.0, checked_at=92.0)
+    assert all(map(math.isnan, gauges(unchecked))), "the checks may be off"
+    assert gauges(fast, slow) == [9, 8]
+    assert gauges(fast, replace(slow, state=RankState.EXCLUDED)) == [4, 1]
+    assert gauges(fast, unchecked) == [4, 30]
+
+
+def test_many_requests_with_non_finite_logits_make_few_events() -> None:
+    log = NonFiniteLog(events := EventLog(), IntegrityMetrics(CollectorRegistry()))
+    for _ in range(100):
+        log.add({"retried": 1, "failed": 2}, 0.0)
+    assert len(events.since(0)) == 1
+    for intervals in (1, 2):
+        log.add({}, intervals * NON_FINITE_EVENT_INTERVAL_S)
+    counts = [(event["retried"], event["failed"], event["repaired"]) for event in events.since(0)]
+    assert counts == [(1, 2, 0), (99, 198, 0)]
