@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from elastic_daemon.errors import ConfigError, ElasticError, iter_error_chain
+from elastic_daemon.errors import ConfigError, ElasticError, WeightsChanged, iter_error_chain
 
 DEVICE_ERROR_MARKERS: Final = ("CUDA error", "CUDA driver error", "CUBLAS_STATUS_", "CUDNN_STATUS_", "CUSPARSE_STATUS_")
 
@@ -56,6 +56,11 @@ def is_device_fault(error: BaseException, *, in_probe: bool = False) -> bool:
         if in_probe or any(marker in text for marker in DEVICE_ERROR_MARKERS):
             return not any(marker in text.lower() for marker in NON_DEVICE_ERROR_MARKERS)
     return False
+
+
+def is_weights_changed(error: BaseException) -> bool:
+    """Return True if corrupted weights caused `error`. They are repaired, so the rank does not exit."""
+    return any(isinstance(cause, WeightsChanged) for cause in iter_error_chain(error, include_suppressed=True))
 
 
 def summarize_error(error: BaseException) -> str:

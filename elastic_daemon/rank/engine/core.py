@@ -39,9 +39,10 @@ from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks, open_
 from elastic_daemon.rank.engine.outputs import OutputSender
 from elastic_daemon.rank.engine.prefill_budget import Activity
 from elastic_daemon.rank.engine.scheduler import ElasticScheduler
+from elastic_daemon.rank.errors import is_weights_changed
 from elastic_daemon.rank.experts.restore import LoadResult
 from elastic_daemon.rank.experts.verify import LocalExperts, verify_experts, verify_forward_pass
-from elastic_daemon.rank.fault_injection import start_link_fault
+from elastic_daemon.rank.fault_injection import start_corruption_fault, start_link_fault
 from elastic_daemon.rank.heartbeat.reporter import (
     DummyStepTracker,
     HeartbeatPage,
@@ -50,6 +51,8 @@ from elastic_daemon.rank.heartbeat.reporter import (
     get_with_heartbeat,
 )
 from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
+from elastic_daemon.rank.integrity.monitor import NullIntegrityMonitor, start_monitor
+from elastic_daemon.rank.integrity.pacing import Due
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverExecutor, TPDriverWorker
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.telemetry.logs import bind_process_fields
@@ -107,6 +110,7 @@ class ElasticEngineCore(DPEngineCoreProc):
     scheduler: ElasticScheduler
     engines_running: bool
     _kv_pool: PoolConnector | None = None
+    integrity = NullIntegrityMonitor()
 
     def __init__(
         self,
@@ -172,8 +176,11 @@ class ElasticEngineCore(DPEngineCoreProc):
         self.dp_rank, self.dp_size = self.plan.position, len(self.plan.members)
         self.dp_group: HostProcessGroup | None = None
         # This hook runs after vLLM creates its queues and before it uses them.
-        self.input_queue: queue.Queue[tuple[EngineCoreRequestType, Any]] = HeartbeatQueue(self._page.beat)
+        self.input_queue: queue.Queue[tuple[EngineCoreRequestType, Any]] = HeartbeatQueue(self._page.beat, self._idle)
         self.output_queue = OutputSender(self._addresses.outputs[0], self._identity[1], self._abort_all_requests)
+
+    def _idle(self) -> bool:
+        return self.integrity.run_idle()  # the monitor is created after the queue
 
     def _abort_all_requests(self) -> None:
         """Abort the requests of a front end that has died. The next one's arrive later in the same queue."""
@@ -213,7 +220,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps.on_step_output()
         if self._kv_pool is not None:  # before the aborts, so that a drained request leaves all its blocks
             with self._steps.storing_kv(self._kv_pool.count_store_bytes()):
-                self._kv_pool.on_step_completed()
+                guard = self.worker.model_runner.logits_guard
+                self._kv_pool.on_step_completed(() if guard is None else guard.non_finite_req_ids)
         super()._process_aborts_queue()
 
     def execute_dummy_batch(self) -> None:
@@ -239,20 +247,23 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._expert_tasks.stage_host_copies()
 
     def _has_global_unfinished_reqs(self, local_unfinished: bool) -> bool:
-        """Extend vLLM's data-parallel sync with respread and quiesce. All ranks call this after each step."""
+        """Extend vLLM's data-parallel sync with respread, quiesce and checks. All ranks call this after each step."""
         self._expert_tasks.advance_respread()
         self.step_counter += 1
         if self.step_counter != 1 and self.step_counter % self.dp_sync_interval != 0:
+            self.integrity.after_step(None)
             return True
+        activity = self.scheduler.get_activity()
         state = self._expert_tasks.sync_dp_state(
-            self.dp_group, local_unfinished, self.pending_pause, self._quiescing, *self.scheduler.get_activity()
+            self.dp_group, local_unfinished, self.pending_pause, self._quiescing, *activity, *self.integrity.get_due()
         )
-        self.scheduler.group_activity = Activity(*state.flags)
+        self.scheduler.group_activity = Activity(*state.flags[: len(activity)])
         if state.paused:
             self.ignore_start_dp_wave = True
             self.pending_pause = False
         if state.quiesced:
             self._quiesce()
+        self.integrity.after_step(Due(*state.flags[len(activity) :]))
         return state.running
 
     def _quiesce(self) -> None:
@@ -285,18 +296,18 @@ class ElasticEngineCore(DPEngineCoreProc):
                     self._handle_call(instruction)
                 case p.Fence():
                     self._instructions.put(instruction)  # `park` responds to it
-                case p.Quiesce() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts():
+                case p.Quiesce() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts() | p.CheckIntegrity():
                     pass  # meant for the epoch that is ending
                 case _:
                     assert_never(instruction)
 
     @contextlib.contextmanager
     def log_error_detail(self, scheduler_output: SchedulerOutput) -> Iterator[None]:
-        """Dump the engine's state when a step fails, as vLLM does, unless the cause is a lost peer."""
+        """Dump the engine's state when a step fails, as vLLM does, unless the cause is a lost peer or corruption."""
         try:
             yield
         except Exception as error:
-            if find_peer_lost(error) is None:
+            if find_peer_lost(error) is None and not is_weights_changed(error):
                 dump_engine_exception(self.vllm_config, scheduler_output, self.scheduler.make_stats())
             raise
 
@@ -380,6 +391,7 @@ class ElasticEngineCore(DPEngineCoreProc):
     def serve(self) -> None:
         """Report readiness, wait for the first epoch, and run the busy loop."""
         self.verify_model()
+        self.integrity = start_monitor(self._identity, self.worker, self._steps, self._control.send)
         self.model_executor.before_step = self._steps.on_step_launched
         self._steps.has_remote_kv_loads = self.scheduler.has_remote_kv_loads
         if self._kv_pool is not None:
@@ -390,6 +402,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self.scheduler.steps, self.scheduler.is_fenced = self._steps, lambda: self.is_fenced
         threading.Thread(target=self.run_control_thread, name="control", daemon=True).start()
         start_link_fault(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
+        start_corruption_fault(self.worker)
         self._control.register(EngineHandshake(self._encode_ready_response()))
         expert_map, layout = to_expert_map(self.worker.get_expert_map()), self.worker.get_layout()
         if isinstance(self.worker, TPDriverWorker):  # all TP workers have loaded the model by now
@@ -422,6 +435,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._page.set_phase(Phase.PARKED)
         traceback.clear_frames(error.__traceback__)  # the frames would keep the broken group and its connections alive
         self._expert_tasks.cancel()
+        self.integrity.leave_epoch()
         self._dummy_steps.reset()
         intact, self._quiesced_cleanly = self._quiesced_cleanly, False
         self.worker.leave_group(keep_requests=intact)
@@ -439,7 +453,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         joined = 0
         self._page.set_phase(Phase.PARKED)
         while True:
-            instruction = get_with_heartbeat(self._instructions, self._page.beat)
+            instruction = get_with_heartbeat(self._instructions, self._page.beat, self.integrity.run_idle)
             if isinstance(instruction, Call):
                 self._handle_call(instruction)
                 continue
@@ -453,13 +467,14 @@ class ElasticEngineCore(DPEngineCoreProc):
                     self._page.set_phase(Phase.PARKED)
                     self.worker.release()
                     expert_map = to_expert_map(self.worker.get_expert_map())
+                    self.integrity.on_fence(epoch)
                     self._control.send(p.RankFenced(*self._identity, epoch, expert_map))
                 case p.Regroup():
                     joined = epoch if self._regroup(instruction) else 0
                 case p.Resume():
-                    if epoch == joined:
+                    if epoch == joined and not self.integrity.is_corrupted:
                         return self._start_epoch(epoch)
-                case p.Quiesce() | p.Respread() | p.StoreExperts():
+                case p.Quiesce() | p.Respread() | p.StoreExperts() | p.CheckIntegrity():
                     pass  # only meant for serving ranks
                 case _:
                     assert_never(instruction)
@@ -474,6 +489,8 @@ class ElasticEngineCore(DPEngineCoreProc):
 
         may_use_rdma = len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu"
         started = repaired = time.monotonic()
+        if self.scheduler.set_cache_generation(plan.cache_generation):
+            self.worker.clear_requests()  # it keeps them through a clean quiesce
         try:
             loaded = LoadResult({}, ())
             if plan.loads:
@@ -495,6 +512,10 @@ class ElasticEngineCore(DPEngineCoreProc):
                 self._rdma_ports.on_connect_failed(time.monotonic() - repaired)
             self._control.send(p.RegroupFailed(*self._identity, epoch, str(error)))
             return False
+        self.integrity.verify_repair(epoch)
+        if self.integrity.is_corrupted:  # the supervisor restarts this rank
+            self._page.set_phase(Phase.PARKED)
+            return False
         self._steps.begin_epoch(epoch, single_rank=group_size == 1)  # watched from here on, even before the first step
         seconds = {"repair": repaired - started, "group": time.monotonic() - repaired}
         tiers = {str(source): (tier.bytes, tier.seconds) for source, tier in loaded.by_source.items()}
@@ -506,6 +527,7 @@ class ElasticEngineCore(DPEngineCoreProc):
     def _start_epoch(self, epoch: int) -> None:
         self.epoch, self._quiescing = epoch, False
         self._expert_tasks.begin_epoch(epoch)
+        self.integrity.begin_epoch(epoch)
         self.current_wave = first_wave(epoch)
         self.step_counter = 0  # all ranks must count steps alike, or they deadlock in the periodic data-parallel sync
         self.pending_pause = self.ignore_start_dp_wave = False
@@ -538,6 +560,8 @@ class ElasticEngineCore(DPEngineCoreProc):
                 case p.Respread() | p.StoreExperts():
                     if self._expert_tasks.submit(instruction):
                         self.engines_running = True  # no wake-up needed: every rank gets this instruction
+                case p.CheckIntegrity():
+                    self.integrity.submit(instruction)
                 case p.Fence() | p.Regroup() | p.Resume():
                     self._instructions.put(instruction)
                 case _:
@@ -565,9 +589,15 @@ class ElasticFaultSentinel:
         """Do nothing: the daemon's groups have their own timeouts from the start."""
 
     def on_fault(self, error: Exception) -> None:
-        """Park after a fence or the loss of a peer. Re-raise any other error, which exits the rank."""
+        """Park after a fence, the loss of a peer or corruption. Re-raise any other error, which exits the rank."""
         core = self._core
-        if (lost := find_peer_lost(error)) is not None:
+        if is_weights_changed(error):
+            core.integrity.on_weights_changed()
+            core._page.set_phase(Phase.PARKED)
+            if not core.integrity.is_corrupted:  # the step or move is interrupted all the same
+                core._report_fault(str(error))
+            core.wait_for_fence()
+        elif (lost := find_peer_lost(error)) is not None:
             core._page.set_phase(Phase.PARKED)
             core.delay_fault_report()
             core._report_fault(str(lost).splitlines()[0][:500])

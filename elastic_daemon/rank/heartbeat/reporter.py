@@ -29,6 +29,7 @@ from watchdog.heartbeat.writer import HeartbeatWriter
 log = structlog.get_logger(__name__)
 
 BEAT_INTERVAL_S = 0.1  # the watchdog's limits assume at most 0.2 s
+IDLE_WORK_INTERVAL_S = 0.001  # not 0: the work may be waiting for the device, and other threads need the GIL
 MIN_KV_COPY_BYTES_PER_S = 1e8  # to or from the KV pool, with checksums; a core read nearly twenty times as fast
 KV_TRANSFER_ALLOWANCE_S = 5.0  # without RDMA, NIXL copies remote blocks in the thread that polls for them
 MIN_ALLOWANCE_S = 0.1  # shorter work is not announced, because the watchdog's limits already cover it
@@ -88,14 +89,18 @@ def _is_out_of_space(error: BaseException) -> bool:
     return isinstance(error.__cause__, OSError) and error.__cause__.errno in NO_SPACE_ERRNOS
 
 
-def get_with_heartbeat(source: queue.Queue[T] | queue.SimpleQueue[T], beat: Callable[[], None]) -> T:
+def get_with_heartbeat(
+    source: queue.Queue[T] | queue.SimpleQueue[T], beat: Callable[[], None], run_idle: Callable[[], bool] = bool
+) -> T:
     """Wait for the next item of a queue, calling `beat` regularly.
 
-    It also beats for each item, because items can arrive for seconds without a gap, as during host copies.
+    It also beats for each item, because items can arrive for seconds without a gap, as during host copies. While the
+    queue is empty, `run_idle` does a little other work before each wait, and returns True if it has more.
     """
     while True:
+        has_more = source.empty() and run_idle()
         try:
-            return source.get(timeout=BEAT_INTERVAL_S)
+            return source.get(timeout=IDLE_WORK_INTERVAL_S if has_more else BEAT_INTERVAL_S)
         except queue.Empty:
             continue
         finally:
@@ -105,13 +110,13 @@ def get_with_heartbeat(source: queue.Queue[T] | queue.SimpleQueue[T], beat: Call
 class HeartbeatQueue(queue.Queue[T]):
     """A queue that beats while its reader waits, because vLLM's idle loop blocks in `get` without a timeout."""
 
-    def __init__(self, beat: Callable[[], None]) -> None:
+    def __init__(self, beat: Callable[[], None], run_idle: Callable[[], bool] = bool) -> None:
         super().__init__()
-        self._beat = beat
+        self._beat, self._run_idle = beat, run_idle
 
     def get(self, block: bool = True, timeout: float | None = None) -> T:
         if block and timeout is None:
-            return get_with_heartbeat(self, self._beat)
+            return get_with_heartbeat(self, self._beat, self._run_idle)
         return super().get(block, timeout)
 
 

@@ -31,6 +31,7 @@ from elastic_daemon.process.exit_detection import watch_lifeline
 from elastic_daemon.process.exit_status import EXTERNAL_EXIT_REASONS, PROBE_TIMEOUT_REASON, read_exit_reason
 from elastic_daemon.rank.errors import RankFailure
 from elastic_daemon.rank.heartbeat.reporter import get_with_heartbeat
+from elastic_daemon.rank.integrity.shard import ShardChecked, ShardMismatch, ShardReport
 from watchdog.heartbeat.process_state import is_compiling
 
 log = structlog.get_logger(__name__)
@@ -103,7 +104,10 @@ class LoadProgress:
     """The TP worker is making progress in loading experts."""
 
 
-TPReply = WorkerHello | RpcResult | RankFailure | StepFault | Pong | LoadProgress | RankStored | KVConnectorOutput
+TPReply = (
+    WorkerHello | RpcResult | RankFailure | StepFault | Pong | LoadProgress | RankStored | KVConnectorOutput
+    | ShardReport
+)  # fmt: skip
 
 
 class TPWorkerGroup:
@@ -119,6 +123,7 @@ class TPWorkerGroup:
         self._responded = [True for _ in fds]
         self._first_error: PeerLost | ConfigError | None = None
         self._kv_outputs: queue.SimpleQueue[KVConnectorOutput] = queue.SimpleQueue()
+        self.check_reports: queue.SimpleQueue[ShardReport] = queue.SimpleQueue()
         self._send_lock = threading.Lock()
         self.on_fault: Callable[[str], None] = lambda error: log.warning("follower_faulted", error=error)
         self.on_stored: Callable[[RankStored], None] = lambda report: None
@@ -224,6 +229,8 @@ class TPWorkerGroup:
                         self.on_progress()
                 case KVConnectorOutput():
                     self._kv_outputs.put(message)
+                case ShardChecked() | ShardMismatch():
+                    self.check_reports.put(message)
                 case RpcResult(error=failed):
                     if failed is not None and self._first_error is None:
                         failed.shard, self._first_error = index + 1, failed

@@ -26,7 +26,7 @@ from vllm.v1.outputs import ModelRunnerOutput
 from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.controller.protocol import Identity
-from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
+from elastic_daemon.errors import ConfigError, ElasticError, PeerLost, WeightsChanged
 from elastic_daemon.placement import Load, Placement, SlotLoad
 from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.process.startup import enable_stack_dumps
@@ -36,14 +36,15 @@ from elastic_daemon.rank.distributed.epoch_groups import EpochConnections
 from elastic_daemon.rank.distributed.host_group import find_peer_lost
 from elastic_daemon.rank.distributed.store_client import StoreClient
 from elastic_daemon.rank.engine.expert_tasks import open_host_copies
-from elastic_daemon.rank.errors import RankFailure, is_device_fault, summarize_error
+from elastic_daemon.rank.errors import RankFailure, is_device_fault, is_weights_changed, summarize_error
 from elastic_daemon.rank.experts.host_copies import HostCopyWriter
 from elastic_daemon.rank.experts.restore import LoadResult
 from elastic_daemon.rank.experts.slots import SlotAssignment
-from elastic_daemon.rank.fault_injection import install_hang_fault
+from elastic_daemon.rank.fault_injection import install_hang_fault, start_corruption_fault
 from elastic_daemon.rank.heartbeat.compilation import CompileMonitor
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
+from elastic_daemon.rank.integrity.shard import ShardChecker, ShardMismatch
 from elastic_daemon.rank.tensor_parallel.worker_handles import (
     AbortCollectives,
     ControlRpc,
@@ -128,6 +129,7 @@ class TPWorkerProc:
         self._executor: LocalExecutor
         self._worker: ElasticWorker | None = None
         self._store: StoreClient
+        self.checker: ShardChecker
         self._connections: EpochConnections | None = None
         self._warmup_stack: contextlib.ExitStack | None = None
         threading.Thread(target=self._run_receiver, name="commands", daemon=True).start()
@@ -151,6 +153,7 @@ class TPWorkerProc:
                 self._identity, slots, self._host_copies, worker.get_device_expert_map, self.send, self._wake
             )
         self._worker = worker
+        start_corruption_fault(worker)
         enable_envs_cache()  # as in vLLM's workers; otherwise each layer of an eager step reads the environment
 
     def run_busy_loop(self) -> None:
@@ -169,6 +172,9 @@ class TPWorkerProc:
             except Exception as error:
                 if needs_reply and isinstance(error, PeerLost | ConfigError):
                     self.send(RpcResult(error=type(error)(str(error))))
+                elif is_step and is_weights_changed(error):
+                    self.send(ShardMismatch())
+                    self._on_peer_lost(error)  # the core may be waiting for this shard, so only a fence frees it
                 elif is_step and (find_peer_lost(error) is not None or self._is_aborted() or self._is_fenced()):
                     self._on_peer_lost(error)
                 else:
@@ -184,8 +190,8 @@ class TPWorkerProc:
 
     def _execute(self, command: WorkerRpc | ControlRpc) -> Any:
         if isinstance(command, ControlRpc):
-            method = getattr(self, command.method, None) or attrgetter(command.method)(self._loaded_worker)
-            return method(*command.args)
+            owner = self if hasattr(self, command.method.partition(".")[0]) else self._loaded_worker
+            return attrgetter(command.method)(owner)(*command.args)
         if command.method == "execute_model" and self._cost.num_layers:
             self._step_allowance_s = min(MAX_BUSY_EXTENSION_S, self._cost.estimate_step_s(command.args[0]))
         (result,) = self._executor.collective_rpc(command.method, args=command.args, kwargs=command.kwargs)
@@ -255,6 +261,9 @@ class TPWorkerProc:
     def confirm_loaded(self) -> None:
         """Do nothing. The reply shows that the weights are loaded, because commands only run afterwards."""
 
+    def start_integrity_checks(self) -> None:
+        self.checker = ShardChecker.create(self._loaded_worker, self.send)
+
     def begin_warmup(self) -> None:
         self._warmup_stack = contextlib.ExitStack()
         self._warmup_stack.enter_context(self._loaded_worker.warmup_mode())
@@ -279,7 +288,10 @@ class TPWorkerProc:
 
     def stage_host_copies(self) -> None:
         if self._copy_writer is not None:
-            self._copy_writer.stage()
+            try:
+                self._copy_writer.stage()
+            except WeightsChanged:
+                self.send(ShardMismatch())
 
     def set_rendezvous(self, rendezvous: Rendezvous) -> None:
         self._store = StoreClient(rendezvous)

@@ -205,7 +205,7 @@ def test_rdma_ports_are_checked_only_for_multi_node_gpu_groups(core, hosts, devi
     core._rdma_ports = mock.Mock(**{"on_connect_failed.side_effect": ElasticError("a port")})
     core.worker = mock.Mock(**{"connect.side_effect": PeerLost("timed out"), "model_runner.device.type": device})
     core._page, core._store, core.plan = mock.Mock(), mock.Mock(), SimpleNamespace(rank=1)
-    core._control = SimpleNamespace(send=sent.append)
+    core._control, core.scheduler = SimpleNamespace(send=sent.append), mock.Mock()
     placement = Placement(2, dict.fromkeys((0, 1), np.array([[0, 1]])))
     with pytest.raises(ElasticError, match="a port") if exits else contextlib.nullcontext():
         core._regroup(p.Regroup(1, 5, (0, 1), placement, (), hosts=hosts))

@@ -1,0 +1,177 @@
+"""Runs the checksums and the audit of one process, in the engine core or in a TP worker."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from elastic_daemon.rank.experts.respread import Stopwatch, start_stopwatch
+from elastic_daemon.rank.integrity.audit import ArithmeticAudit
+from elastic_daemon.rank.integrity.pacing import Due, Pacer
+from elastic_daemon.rank.integrity.weights import Damage, WeightChecker
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+
+if TYPE_CHECKING:
+    from elastic_daemon.rank.worker.base import ElasticWorker
+
+CALIBRATION_BYTES: Final = {"cpu": 32 << 20, "cuda": 1 << 30}
+ROLLING: Final = 0  # in place of a request, which count from 1
+
+
+@dataclass(frozen=True)
+class ShardChecked:
+    """A shard has finished a clean pass, which started after `request`."""
+
+    shard: int
+    request: int
+    period_s: float
+    seconds: float
+    audit: tuple[float, ...]
+
+
+@dataclass(frozen=True)
+class ShardMismatch:
+    """A checksum differs from its reference. The shard reads nothing more until `find_damage` is called."""
+
+
+ShardReport = ShardChecked | ShardMismatch
+
+
+@dataclass(frozen=True)
+class CheckCosts:
+    seconds_per_byte: float
+    audit_s: float
+
+
+def measure_costs(
+    weights: WeightChecker, audit: ArithmeticAudit, num_bytes: int, start_timer: Callable[[], Stopwatch]
+) -> CheckCosts:
+    """Time a slice and the audit at startup, when waiting for the device delays no step."""
+    per_byte, audits = [], []
+    for _ in range(2):  # the first run may load kernels
+        stop = start_timer()
+        size = weights.start_next(num_bytes)
+        per_byte.append(stop() / size)
+        weights.restart_pass()
+        stop = start_timer()
+        audit.start()
+        audits.append(stop())
+    return CheckCosts(min(per_byte), min(audits))
+
+
+class ShardChecker:
+    """The rolling and requested checks of one process. Only `find_damage` waits for the device.
+
+    Costs are measured in CPU time of the main thread, which waiting for a core on a loaded machine does not increase.
+    On a GPU that only covers the launches, so a cost is never taken to be lower than in `device_costs`.
+    """
+
+    def __init__(
+        self,
+        shard: int,
+        weights: WeightChecker,
+        audit: ArithmeticAudit,
+        pacer: Pacer,
+        report: Callable[[ShardReport], None],
+        device_costs: CheckCosts = CheckCosts(0.0, 0.0),  # frozen
+        cpu_clock: Callable[[], float] = time.thread_time,
+    ) -> None:
+        self.pacer = pacer
+        self.total_bytes = weights.total_bytes
+        self._shard, self._weights, self._audit, self._report = shard, weights, audit, report
+        self._device_costs, self._cpu_clock = device_costs, cpu_clock
+        self._request = self._last_request = ROLLING  # of the current pass, and the last one that started a pass
+        self._audit_result: tuple[float, ...] | None = audit.run()  # the latest; None while one is running
+        self._pass_finished = self._mismatch = False
+        self._seconds = 0.0
+
+    @classmethod
+    def create(cls, worker: ElasticWorker, report: Callable[[ShardReport], None]) -> ShardChecker:
+        """Take the reference checksums. Call this after warm-up, when nothing changes the weights any more."""
+        device = worker.model_runner.device
+        audit = ArithmeticAudit.create(worker)
+        weights = worker.start_weight_checks(audit.tensors)
+        shard = get_rank_plan(worker.vllm_config).shard
+        timer = _start_cpu_timer if device.type == "cpu" else lambda: start_stopwatch(device)
+        costs = measure_costs(weights, audit, CALIBRATION_BYTES[device.type], timer)
+        pacer = Pacer(weights.total_bytes, costs.seconds_per_byte, costs.audit_s, time.monotonic())
+        return cls(shard, weights, audit, pacer, report, CheckCosts(0.0, 0.0) if device.type == "cpu" else costs)
+
+    def run_rolling(self, due: Due, now: float) -> None:
+        """Do the work that is `due` on some rank, unless this process is ahead of its schedule."""
+        if due.audit and self.pacer.take_audit(now):
+            self.pacer.on_audit(self._start_audit())
+        if due.weights and (planned := self.pacer.take_slice(now)):
+            self.pacer.on_slice(planned, *self._read(planned))
+
+    def run_requested(self, request: int, seconds: float, now: float) -> None:
+        """Work on a fresh audit and pass for about `seconds`, outside the budget.
+
+        A pass that an earlier request started is finished first. If each request restarted it, the last tensors might
+        never be read.
+        """
+        self.pacer.skip_to(now)
+        if self._request == ROLLING:
+            if request == self._last_request:
+                return  # other shards are still busy
+            self._request = self._last_request = request
+            self._restart_pass()
+            self._start_audit()  # before the pass, which then finds any damage to the audit's own weights
+        self._read(self.pacer.count_bytes(seconds))
+
+    def find_damage(self, slots: Collection[tuple[int, int]] | None = None) -> Damage | None:
+        """Read everything, or the given (layer, slot) pairs, and wait for the result."""
+        damage = self._weights.find_damage(slots)
+        self._mismatch = False
+        self._restart_pass()  # its outstanding results may predate a repair
+        return damage
+
+    def _restart_pass(self) -> None:
+        self._weights.restart_pass()
+        self._pass_finished = False
+
+    def _start_audit(self) -> float:
+        started = self._cpu_clock()
+        self._audit.start()
+        self._audit_result = self._audit.poll()
+        return self._account(started, self._device_costs.audit_s)
+
+    def _read(self, max_bytes: int) -> tuple[int, float]:
+        """Queue about `max_bytes`, report any results, and return the bytes and their cost."""
+        started, num_bytes, request = self._cpu_clock(), 0, self._request
+        while self._poll() and num_bytes < max_bytes and self._request == request:
+            if not (size := self._weights.start_next(max_bytes - num_bytes)):
+                break
+            num_bytes += size
+        return num_bytes, self._account(started, num_bytes * self._device_costs.seconds_per_byte)
+
+    def _account(self, started: float, device_s: float) -> float:
+        seconds = max(self._cpu_clock() - started, device_s)
+        self._seconds += seconds
+        return seconds
+
+    def _poll(self) -> bool:
+        """Report the results that have arrived. Return False if reading cannot continue yet."""
+        if self._mismatch:
+            return False
+        if not self._pass_finished:
+            progress = self._weights.poll()
+            if progress.mismatch:
+                self._mismatch = True
+                self._report(ShardMismatch())
+                return False
+            self._pass_finished = progress.pass_finished
+        if self._audit_result is None:
+            self._audit_result = self._audit.poll()
+        if self._pass_finished and self._audit_result is not None:
+            period_s = self.pacer.period_s
+            self._report(ShardChecked(self._shard, self._request, period_s, self._seconds, self._audit_result))
+            self._request, self._pass_finished, self._seconds = ROLLING, False, 0.0
+        return not self._pass_finished
+
+
+def _start_cpu_timer() -> Stopwatch:
+    started = time.thread_time()
+    return lambda: time.thread_time() - started
