@@ -153,7 +153,7 @@ class Startup:
             log.warning("gpus_missing", reason=f"{mismatch}; continuing with those")
         return capacity
 
-    async def adopt_from_head(self, snapshot: p.ControllerSnapshot, store: Rendezvous) -> set[p.Identity]:
+    async def adopt_from_head(self, snapshot: p.ControllerSnapshot, store: Rendezvous) -> frozenset[p.Identity]:
         """Wait for the ranks of an earlier head to reconnect, and return those that are alive."""
         alive = self.nodes.take_reconnected()
         self.ranks.set_rendezvous(store)
@@ -163,7 +163,7 @@ class Startup:
 
     async def adopt_from_supervisor(
         self, snapshot: p.ControllerSnapshot, min_ranks: int, store: Rendezvous
-    ) -> set[p.Identity]:
+    ) -> frozenset[p.Identity]:
         """Wait for the children of the previous supervisor to reconnect, and return the ranks that are alive."""
         alive = self.processes.adopt(
             self._inherited_children, {(rank.rank, rank.incarnation) for rank in snapshot.ranks}
