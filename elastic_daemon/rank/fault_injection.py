@@ -125,8 +125,7 @@ def _corrupt(worker: Any, corruption: Corruption) -> Injection:
     names = list(runner.expert_slots.get_slot_weights(layer, 0))[:limit]
     for slot, name in itertools.product(slots, names):
         _overwrite(runner.expert_slots.get_slot_weights(layer, slot)[name], corruption.damage)
-    tensors = tuple(f"{layers[layer].layer_name}.{name}" for name in names)
-    return Injection(started, tensors, tuple((layer, slot) for slot in slots))
+    return Injection(started, (layers[layer].layer_name,), tuple((layer, slot) for slot in slots))
 
 
 def _find_dense_parameter(model: torch.nn.Module, layers: list[Any], part: str) -> tuple[str, torch.Tensor]:

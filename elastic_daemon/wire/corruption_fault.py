@@ -40,7 +40,7 @@ class Corruption:
 
 @dataclass(frozen=True)
 class Injection:
-    """What was damaged, at Unix time `time`. `slots` are (layer, slot of this process)."""
+    """What was damaged, at Unix time `time`: a dense tensor, or an MoE layer and its (layer, slot) pairs."""
 
     time: float
     tensors: tuple[str, ...] = ()

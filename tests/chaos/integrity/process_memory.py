@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -13,19 +13,16 @@ NEEDLE_VALUES = 8
 CHUNK_BYTES = 16 << 20
 
 
-def flip_bit_in_copies(pid: int, tensors: Sequence[np.ndarray]) -> int:
-    """Flip the lowest bit of the first value in each copy of the first tensor found, and return the number of copies.
+def flip_bit_in_copies(pid: int, tensor: np.ndarray) -> int:
+    """Flip the lowest bit of the first value in each copy of a tensor, and return the number of copies.
 
     Kernels reorder a matrix, but keep the start of either its first row or its first column together.
     """
-    needles = [{order[:NEEDLE_VALUES].tobytes() for order in (tensor.ravel(), tensor.T.ravel())} for tensor in tensors]
+    needles = {order[:NEEDLE_VALUES].tobytes() for order in (tensor.ravel(), tensor.T.ravel())}
     try:
         with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
-            found: list[set[int]] = [set() for _ in needles]
-            for start, data in _read_private_memory(pid, memory.fileno()):
-                for addresses, alternatives in zip(found, needles, strict=True):
-                    addresses.update(start + at for needle in alternatives for at in _find_all(data, needle))
-            addresses = next(filter(None, found), set())
+            chunks = _read_private_memory(pid, memory.fileno())
+            addresses = {start + at for start, data in chunks for needle in needles for at in _find_all(data, needle)}
             for address in addresses:
                 (byte,) = os.pread(memory.fileno(), 1, address)
                 os.pwrite(memory.fileno(), bytes([byte ^ 1]), address)

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from safetensors.numpy import load_file
+from safetensors.torch import load_file
 
 from elastic_daemon.errors import ElasticError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
@@ -71,16 +71,16 @@ def test_damage_is_named_and_repaired(cluster: Cluster, damage, target, busy) ->
 @pytest.mark.parametrize(
     ("stored", "named"),
     [
-        ("layers.2.mlp.experts.{}.down_proj", "layers.2.mlp.experts"),
-        pytest.param("layers.1.input_layernorm", "layers.1.input_layernorm", marks=slow),
-        pytest.param("layers.3.self_attn.o_proj", "layers.3.self_attn.o_proj", marks=[slow, pytest.mark.ci]),
+        ("model.layers.2.mlp.experts.{}.down_proj", "layers.2.mlp.experts"),
+        pytest.param("model.layers.1.input_layernorm", "layers.1.input_layernorm", marks=slow),
+        pytest.param("model.layers.3.self_attn.o_proj", "layers.3.self_attn.o_proj", marks=[slow, pytest.mark.ci]),
         pytest.param("lm_head", "lm_head", marks=slow),
     ],
 )
 def test_one_bit_flipped_from_outside_is_found_while_idle(cluster: Cluster, stored: str, named: str) -> None:
-    checkpoint = {name.removeprefix("model."): t for name, t in load_file(BUNDLED_MODEL / "model.safetensors").items()}
-    tensors = [checkpoint[f"{name}.weight"] for name in dict.fromkeys(map(stored.format, range(16)))]
-    assert flip_bit_in_copies(cluster.pid(2), tensors)
+    held = cluster.control("/placement", layer=2).json()["held"][2]
+    tensor = load_file(BUNDLED_MODEL / "model.safetensors")[f"{stored.format(held.index(1))}.weight"]
+    assert flip_bit_in_copies(cluster.pid(2), tensor.float().numpy())
     finding = wait_for_finding(cluster, 2)
     assert [name for name in finding["tensors"] if named in name] == finding["tensors"] != []
     assert_repaired(cluster, finding)
