@@ -236,6 +236,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         if not self.has_work():
             self._dummy_steps.wait_all()
             self._page.set_phase(Phase.IDLE)
+        elif not self.engines_running:  # vLLM polls without steps or syncs while another server reads KV blocks
+            self.integrity.run_idle()
         super()._process_input_queue()
         self._raise_if_fenced()
 
@@ -387,11 +389,11 @@ class ElasticEngineCore(DPEngineCoreProc):
                 )
                 verify_experts(self.vllm_config, experts)
         self.worker.prepare_expert_loads()
+        self.integrity = start_monitor(self._identity, self.worker, self._steps, self._control.send)
 
     def serve(self) -> None:
         """Report readiness, wait for the first epoch, and run the busy loop."""
         self.verify_model()
-        self.integrity = start_monitor(self._identity, self.worker, self._steps, self._control.send)
         self.model_executor.before_step = self._steps.on_step_launched
         self._steps.has_remote_kv_loads = self.scheduler.has_remote_kv_loads
         if self._kv_pool is not None:

@@ -27,6 +27,9 @@ log = structlog.get_logger(__name__)
 MIN_REQUESTED_SLICE_S: Final = 0.01  # between longer steps, a requested check takes half of the time
 MIN_READ_BYTES_PER_S: Final = 5e8  # a contended core
 MAX_NAMED_TENSORS: Final = 8
+MAX_UNCONFIRMED_MISMATCHES: Final = 3
+"""This many without a clean pass count as corruption: the device reads or sums unreliably, and each confirmation stalls
+the group."""
 
 
 class NullIntegrityMonitor:
@@ -71,7 +74,8 @@ class IntegrityMonitor(NullIntegrityMonitor):
         self._steps, self._send, self._clock = steps, send, clock
         self._epoch, self._serving = 0, False
         self._passes: dict[int, ShardChecked] = {}  # by shard, since the last RankChecked
-        self._mismatch = False
+        self._mismatched_shards: set[int] = set()  # until a confirmation
+        self._num_unconfirmed, self._last_good_at = 0, time.time()
         self._instruction: p.CheckIntegrity | None = None
         self._num_requests = 0  # shards use this count, because a new supervisor may reuse a serial
         self._last_requested_at = 0.0
@@ -116,15 +120,15 @@ class IntegrityMonitor(NullIntegrityMonitor):
             now = self._clock()
             self._tp_workers.notify("checker.run_rolling", due, now)
             self._checker.run_rolling(due, now)
-        elif self._reports.empty() and not self._mismatch:
+        elif self._reports.empty() and not self._mismatched_shards:
             return
         self._collect_reports()
-        if self._mismatch:
+        if self._mismatched_shards:
             self._confirm()
         if not self._serving:
             return
         if self._finding is not None:
-            raise WeightsChanged(f"the weights of {self._finding.tensors[0]} have changed")
+            raise WeightsChanged("the weights do not match their checksums")
         self._report_pass()
 
     def _run_requested(self) -> None:
@@ -139,7 +143,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
         while not self._reports.empty():
             match report := self._reports.get():
                 case ShardMismatch():
-                    self._mismatch = True
+                    self._mismatched_shards.add(report.shard)
                 case ShardChecked():
                     earlier = self._passes.get(report.shard)
                     seconds = report.seconds + (earlier.seconds if earlier else 0.0)
@@ -155,6 +159,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
             serial, self._instruction = self._instruction.serial, None
         self._passes.clear()
         period_s, seconds = max(report.period_s for report in passes), max(report.seconds for report in passes)
+        self._num_unconfirmed, self._last_good_at = 0, time.time() - period_s  # when the pass began
         audits = tuple(report.audit for report in passes)
         self._send(p.RankChecked(*self._identity, self._epoch, serial, period_s, seconds, audits))
 
@@ -166,7 +171,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
         self.leave_epoch()
         if self._finding is None:
             with self._allow_full_read():
-                self._record([self._checker.find_damage()])
+                self._record([self._checker.find_damage()], {0})
 
     def on_fence(self, epoch: int) -> None:
         """Report any damage before the response to a fence, which may come from a new supervisor."""
@@ -174,7 +179,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
         self._collect_reports()
         if self._finding is not None:
             self._send(replace(self._finding, epoch=epoch))
-        elif self._mismatch:  # a TP worker left a move
+        elif self._mismatched_shards:  # a TP worker left a move
             self._send(p.RankBusy(*self._identity, epoch, self._full_read_s))
             self._confirm()
 
@@ -197,7 +202,10 @@ class IntegrityMonitor(NullIntegrityMonitor):
 
     def _confirm(self) -> None:
         with self._allow_full_read():
-            self._record(self._find_damage())
+            damages = self._find_damage()
+        self._collect_reports()  # mismatches that were found before the confirmation
+        shards, self._mismatched_shards = self._mismatched_shards, set()
+        self._record(damages, shards)
 
     def _find_damage(self, slots: Collection[tuple[int, int]] | None = None) -> list[Damage | None]:
         """Return the damage of each shard, in all weights or in `slots` of the rank."""
@@ -207,17 +215,16 @@ class IntegrityMonitor(NullIntegrityMonitor):
             for shard in shards
         )
         self._tp_workers.scatter(ControlRpc("checker.find_damage", (part,), needs_reply=True) for part in others)
-        damages = [self._checker.find_damage(own), *self._tp_workers.collect_results()]
-        self._collect_reports()
-        if slots is None:  # otherwise the next confirmation shows whether a mismatch concerned other weights
-            self._mismatch = False
-        return damages
+        return [self._checker.find_damage(own), *self._tp_workers.collect_results()]
 
-    def _record(self, damages: Sequence[Damage | None]) -> None:
+    def _record(self, damages: Sequence[Damage | None], mismatched_shards: set[int]) -> None:
         found = {shard: damage for shard, damage in enumerate(damages) if damage is not None}
         if not found:
-            log.warning("checksum_mismatch_not_confirmed")
-            return
+            log.warning("checksum_mismatch_not_confirmed", shards=sorted(mismatched_shards))
+            self._num_unconfirmed += 1
+            if self._num_unconfirmed < MAX_UNCONFIRMED_MISMATCHES:
+                return
+            found = {min(mismatched_shards): Damage((), (), dense=True, last_good_at=self._last_good_at)}
         size = self._slots_per_shard
         self._num_findings += 1
         self._passes.clear()

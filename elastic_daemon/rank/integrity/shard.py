@@ -35,6 +35,8 @@ class ShardChecked:
 class ShardMismatch:
     """A checksum differs from its reference. The shard reads nothing more until `find_damage` is called."""
 
+    shard: int
+
 
 ShardReport = ShardChecked | ShardMismatch
 
@@ -128,6 +130,11 @@ class ShardChecker:
         self._restart_pass()  # its outstanding results may predate a repair
         return damage
 
+    def report_mismatch(self) -> None:
+        """Ask the engine core for a confirmation."""
+        self._mismatch = True
+        self._report(ShardMismatch(self._shard))
+
     def _restart_pass(self) -> None:
         self._weights.restart_pass()
         self._pass_finished = False
@@ -159,8 +166,7 @@ class ShardChecker:
         if not self._pass_finished:
             progress = self._weights.poll()
             if progress.mismatch:
-                self._mismatch = True
-                self._report(ShardMismatch())
+                self.report_mismatch()
                 return False
             self._pass_finished = progress.pass_finished
         if self._audit_result is None:

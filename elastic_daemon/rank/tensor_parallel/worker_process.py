@@ -44,7 +44,7 @@ from elastic_daemon.rank.fault_injection import install_hang_fault, start_corrup
 from elastic_daemon.rank.heartbeat.compilation import CompileMonitor
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
-from elastic_daemon.rank.integrity.shard import ShardChecker, ShardMismatch
+from elastic_daemon.rank.integrity.shard import ShardChecker
 from elastic_daemon.rank.tensor_parallel.worker_handles import (
     AbortCollectives,
     ControlRpc,
@@ -173,7 +173,7 @@ class TPWorkerProc:
                 if needs_reply and isinstance(error, PeerLost | ConfigError):
                     self.send(RpcResult(error=type(error)(str(error))))
                 elif is_step and is_weights_changed(error):
-                    self.send(ShardMismatch())
+                    self.checker.report_mismatch()
                     self._on_peer_lost(error)  # the core may be waiting for this shard, so only a fence frees it
                 elif is_step and (find_peer_lost(error) is not None or self._is_aborted() or self._is_fenced()):
                     self._on_peer_lost(error)
@@ -291,7 +291,7 @@ class TPWorkerProc:
             try:
                 self._copy_writer.stage()
             except WeightsChanged:
-                self.send(ShardMismatch())
+                self.checker.report_mismatch()
 
     def set_rendezvous(self, rendezvous: Rendezvous) -> None:
         self._store = StoreClient(rendezvous)

@@ -16,12 +16,13 @@ import pytest
 from vllm.v1.engine.core import DPEngineCoreProc
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.errors import ElasticError, Fenced, PeerLost
+from elastic_daemon.errors import ElasticError, Fenced, PeerLost, WeightsChanged
 from elastic_daemon.placement import Placement
 from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.rank.engine.core import ElasticEngineCore, ElasticFaultSentinel
 from elastic_daemon.rank.heartbeat.reporter import DummyStepTracker
 from elastic_daemon.wire.rank_messages import Call
+from watchdog.heartbeat.layout import Phase
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
@@ -136,6 +137,51 @@ def test_own_error_exits_the_rank_unless_it_is_fenced(core: Any, fence_word: Fen
     fence_word.fence(5)
     ElasticFaultSentinel(core).on_fault(error := ZeroDivisionError())
     assert left == [error], "an aborted step may fail in any way"
+
+
+@pytest.mark.parametrize("confirmed", [True, False])
+def test_corruption_parks_the_rank_and_always_leads_to_a_fence(core, fence_word, confirmed):
+    """A confirmed finding has been reported by the monitor. Peers also wait for this rank after an unconfirmed one."""
+    events = []
+    core.integrity = SimpleNamespace(on_weights_changed=lambda: events.append("confirmation"), is_corrupted=confirmed)
+    core._page = SimpleNamespace(set_phase=events.append)
+    core._control = SimpleNamespace(send=lambda message: events.append(type(message)))
+    core.wait_for_fence, core.leave_epoch = lambda: events.append("fence"), lambda _: events.append("left")
+    core.park = lambda: None
+    ElasticFaultSentinel(core).on_fault(WeightsChanged("in a move"))
+    assert events == ["confirmation", Phase.PARKED, *([] if confirmed else [p.RankFault]), "fence", "left"]
+
+
+def test_rank_that_finds_corruption_after_its_regroup_does_not_resume(core, fence_word):
+    started, core.integrity = [], mock.Mock(is_corrupted=False)
+
+    def regroup(plan):
+        core.integrity.is_corrupted = plan.epoch == 4
+        return True
+
+    core._page, core._regroup, core._start_epoch = mock.Mock(), regroup, started.append
+    for epoch in (4, 5):
+        core._instructions.put(p.Regroup(1, epoch, (1,), Placement(2, {1: np.array([[0, 1]])}), ()))
+        core._instructions.put(p.Resume(1, epoch))
+    core.park()
+    assert started == [5]
+
+
+@pytest.mark.parametrize("changed", [True, False])
+def test_worker_drops_its_requests_with_a_new_cache_generation(core, changed):
+    core.worker = mock.Mock(**{"connect.side_effect": PeerLost("timed out")})
+    core.scheduler = SimpleNamespace(set_cache_generation=lambda generation: changed and generation == 3)
+    core._page, core._store, core._control, core.plan = mock.Mock(), mock.Mock(), mock.Mock(), SimpleNamespace(rank=1)
+    core._regroup(p.Regroup(1, 5, (1,), Placement(2, {1: np.array([[0, 1]])}), (), cache_generation=3))
+    assert core.worker.clear_requests.called == changed
+
+
+def test_checks_continue_while_the_engine_polls_without_stepping(core, monkeypatch):
+    monkeypatch.setattr(DPEngineCoreProc, "_process_input_queue", lambda _: None)
+    core.integrity, core.has_work = mock.Mock(), lambda: True
+    for core.engines_running in (True, False):
+        core._process_input_queue()
+        assert core.integrity.run_idle.called != core.engines_running
 
 
 def test_leave_epoch_drops_all_pending_steps(core: Any) -> None:

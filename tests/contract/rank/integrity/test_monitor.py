@@ -17,7 +17,7 @@ from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.monitor import IntegrityMonitor
 from elastic_daemon.rank.integrity.pacing import TARGET_PERIOD_S, Due, Pacer
 from elastic_daemon.rank.integrity.pending_copy import PendingCopy
-from elastic_daemon.rank.integrity.shard import CheckCosts, ShardChecker, ShardMismatch
+from elastic_daemon.rank.integrity.shard import CheckCosts, ShardChecker
 from elastic_daemon.rank.integrity.weights import WeightChecker
 
 pytestmark = pytest.mark.contract
@@ -172,11 +172,17 @@ def test_a_rank_only_reads_when_the_group_does():
             rank.now += 1
 
 
-def test_a_mismatch_that_is_not_confirmed_stops_nothing():
+def test_unconfirmed_mismatches_only_stop_a_rank_that_has_no_clean_pass_between_them():
     rank = Rank()
-    rank.tp_workers.check_reports.put(ShardMismatch())
-    rank.step(DEADLINE_S)
+    for _ in range(5):
+        rank.shards[1].checker.report_mismatch()
+        rank.step(DEADLINE_S)
     assert {type(message) for message in rank.sent} == {p.RankChecked}
+    with pytest.raises(WeightsChanged):
+        for _ in range(5):
+            rank.shards[1].checker.report_mismatch()
+            rank.step(0.1)
+    assert [(found.shard, found.dense) for found in rank.take(p.RankCorrupted)] == [(1, True)]
 
 
 @pytest.mark.parametrize("run", [Rank.idle, Rank.step])
@@ -275,7 +281,7 @@ def test_damage_found_in_a_move_is_confirmed_without_the_tp_workers():
 def test_damage_that_a_tp_worker_found_in_a_move_is_reported_at_the_fence():
     rank = Rank()
     rank.shards[1].experts[1]["w"][2] = 0
-    rank.tp_workers.check_reports.put(ShardMismatch())
+    rank.shards[-1].checker.report_mismatch()
     rank.fence(5)
     assert [(type(message), message.epoch) for message in rank.sent] == [(p.RankBusy, 5), (p.RankCorrupted, 5)]
 
@@ -284,7 +290,7 @@ def test_a_confirmation_extends_the_hang_and_fence_timeouts(monkeypatch):
     rank, allowed = Rank(shards=1), []
     rank.shards[0].checker.total_bytes = 20 << 30
     monkeypatch.setattr(rank.shards[0].weights, "find_damage", lambda slots: allowed.append(rank.steps.busy_s))
-    rank.tp_workers.check_reports.put(ShardMismatch())
+    rank.shards[-1].checker.report_mismatch()
     rank.step(0.01)
     assert allowed[0] > 20
     assert rank.steps.busy_s == 0
