@@ -175,9 +175,9 @@ class ElasticScheduler(_Base):
             self._migrated_req_ids.difference_update(step.num_scheduled_tokens, step.finished_req_ids)
         self._in_flight_blocks[-1].update(copy.dst_block_id for copy in step.kv_cache_block_copies or ())
         self._in_flight_blocks[-1].update(VLLM.get_state_checkpoint_blocks(step))
-        self._in_flight_blocks[-1].update(self._tainted_blocks.on_step_scheduled(step, self._get_loading_block_ids))
         if self._dirty_block_ids:
             step.new_block_ids_to_zero = sorted(self._dirty_block_ids - self._get_loading_block_ids())
+        self._in_flight_blocks[-1].update(self._tainted_blocks.on_step_scheduled(step, self._get_loading_block_ids))
         if not self.running and self._keeps_blocks:
             self._break_kv_deadlock()
         return step
@@ -346,6 +346,7 @@ class ElasticScheduler(_Base):
         self._worker_req_ids.clear()
         self._resuming_after_abort = True
         self._roll_back_kv_loads()
+        self._discard_remote_loads(aborted)
         while self.running:
             request = self.running.pop()
             if self._can_keep_blocks(request, unwritten, aborted):
@@ -375,12 +376,10 @@ class ElasticScheduler(_Base):
         if previous in (None, generation):
             return False
         self.roll_back_steps()
+        all_blocks = set(range(self.kv_cache_config.num_blocks))
+        self._discard_remote_loads(all_blocks)
         for request in reversed(tuple(self.kv_holding_waiting)):
-            if request.status == RequestStatus.WAITING_FOR_REMOTE_KVS:
-                # The read cannot be cancelled, and extends a local prefix. vLLM frees the blocks of a failed one.
-                self.failed_recving_kv_req_ids.add(request.request_id)
-                request.num_computed_tokens = 0
-            else:
+            if request.status != RequestStatus.WAITING_FOR_REMOTE_KVS:
                 self.kv_holding_waiting.remove_request(request)
                 self._preempt_for_recompute(request)
                 self._reset_for_readmission(request)
@@ -388,7 +387,7 @@ class ElasticScheduler(_Base):
         self.reset_prefix_cache()  # fails while a transfer holds blocks, which are then evicted one by one below
         if isinstance(self.connector, OffloadingConnector) and not isinstance(self.connector, PoolConnector):
             self.reset_connector_cache()
-        self._tainted_blocks.add(range(self.kv_cache_config.num_blocks))
+        self._tainted_blocks.add(all_blocks)
         return True
 
     def _preempt_for_recompute(self, request: Request) -> None:
@@ -497,6 +496,18 @@ class ElasticScheduler(_Base):
             self._set_kv_fetch_stage(request, None)
             request.status = RequestStatus.RUNNING
         self.running += holding
+
+    def _discard_remote_loads(self, invalid: set[int]) -> None:
+        """Mark loads from another server as failed if they extend a local prefix with invalid blocks.
+
+        A read cannot be cancelled. When it ends, vLLM frees the request's blocks and computes the prompt here.
+        """
+        for request in self.kv_holding_waiting:
+            if request.status == RequestStatus.WAITING_FOR_REMOTE_KVS and not all(
+                map(invalid.isdisjoint, self.kv_cache_manager.get_block_ids(request.request_id))
+            ):
+                self.failed_recving_kv_req_ids.add(request.request_id)
+                request.num_computed_tokens = 0
 
     def _get_in_flight_block_ids(self, request: Request) -> set[int]:
         """Return the blocks of a request that steps in flight write to."""

@@ -25,6 +25,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.nixl.metadata import GET_META_
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl.pull_worker import NixlPullConnectorWorker
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine import EngineCoreOutputs
+from vllm.v1.request import RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
 from elastic_daemon.errors import StartError
@@ -211,6 +212,22 @@ def test_consumed_blocks_are_correct_across_aborts(
     world.live(in_flight)
     assert world.loaded > 20
     assert not [server.kept for server in world.servers if server.kept], "a server was not notified to free its blocks"
+
+
+def test_load_does_not_extend_a_prefix_that_an_aborted_step_should_have_computed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, prompt = ConsumerWorld(ElasticScheduler, monkeypatch, seed=1), [5] * (3 * BLOCK)
+    world.extra = lambda _: None
+    world.ask_for("local", prompt[: BLOCK + 1], 1)
+    world.extra = lambda prompt: {"kv_transfer_params": world.servers[0].prefill("prompt", prompt)}
+    world.ask_for("remote", prompt, 2)
+    world.plan()
+    world.scheduler.finish_requests("local", RequestStatus.FINISHED_ABORTED)
+    world.cut()
+    while world.scheduler.has_unfinished_requests():
+        world.step()
+    assert list(world.requests["remote"].all_token_ids) == world.truth["remote"]
 
 
 def test_blocks_with_an_expired_lease_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
