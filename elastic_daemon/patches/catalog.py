@@ -210,9 +210,16 @@ _PATCHES = (
           "adapter slot, and the next step crashes the rank.",
           test="contract/rank/engine/test_schedulers.py", until="0.32", after=("scheduler.unwritten_blocks",)),
 
-    Patch("faults.wrong_arithmetic", f"{_MOE}.modular_kernel:FusedMoEExpertsModular.apply",
+    Patch("faults.wrong_arithmetic",
+          (f"{_MOE}.modular_kernel:FusedMoEExpertsModular.apply",
+           f"{_MOE}.experts.cpu_moe:CPUUnquantizedExperts.apply"),
           "Only on a request to `ELASTIC_FAULT_CORRUPT`: the MoE kernel returns wrong results, as on a faulty GPU.",
-          test="chaos/integrity/test_wrong_arithmetic.py", remove_when="the arithmetic audit is removed"),
+          test="chaos/integrity/test_wrong_arithmetic.py", remove_when="the arithmetic audit is removed",
+          after=("cpu.local_experts",)),
+    Patch("integrity.logits_guard", f"{_LAYERS}.logits_processor:LogitsProcessor.forward",
+          "A forward hook finds non-finite logits before any mask. vLLM's own count misses infinity, and looks at "
+          "logits that are already masked.",
+          test="contract/rank/integrity/test_logits_guard.py", remove_when="vLLM reports non-finite raw logits"),
 
     Patch("grammar.backend_per_request", f"{_GRAMMARS}.grammar_init",
           "vLLM uses the first request's grammar backend for all requests, so ranks could allow different tokens.",

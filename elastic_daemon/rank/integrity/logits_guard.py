@@ -12,12 +12,16 @@ from vllm.lora.layers import LogitsProcessorWithLoRA
 from vllm.model_executor.layers.logits_processor import LogitsProcessor
 from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
 
-OUTPUT_FIELD = "non_finite_req_ids"
+from elastic_daemon import patches
+
+
+class NonFiniteLogits(dict[str, int]):
+    """An output's `num_nans_in_logits` when the guard has set it. vLLM's own counts only serve a metric."""
 
 
 def get_non_finite_req_ids(output: ModelRunnerOutput) -> Collection[str]:
     """Return the requests with non-finite logits in a step, including those that sampled no token."""
-    return getattr(output, OUTPUT_FIELD, ())
+    return output.num_nans_in_logits if isinstance(output.num_nans_in_logits, NonFiniteLogits) else ()
 
 
 class LogitsGuard:
@@ -33,7 +37,8 @@ class LogitsGuard:
         self._in_step = False
         self._sums: torch.Tensor | None = None
         for module in model.modules():
-            if isinstance(module, LogitsProcessor | LogitsProcessorWithLoRA):
+            is_processor = isinstance(module, LogitsProcessor | LogitsProcessorWithLoRA)
+            if is_processor and patches.claim("integrity.logits_guard", module):
                 module.register_forward_hook(self._on_logits)
 
     def begin_step(self) -> None:
@@ -72,7 +77,8 @@ class LogitsGuard:
         if output.prompt_logprobs_dict or output.prompt_token_id_logprobs_dict:
             found.update(req_id for req_id, logprobs in _iter_prompt_logprobs(output) if logprobs.isnan().any())
         self.non_finite_req_ids = found
-        setattr(output, OUTPUT_FIELD, found)
+        if found:
+            output.num_nans_in_logits = NonFiniteLogits.fromkeys(found, 1)
         return output
 
 

@@ -10,7 +10,11 @@ from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
 from vllm.v1.core.sched.output import SchedulerOutput
 
-STEP_FIELD = "tainted_block_ids"
+
+class BlocksToZero(list[int]):
+    """A step's `new_block_ids_to_zero`, which also carries the blocks for `zero_blocks` to all shards."""
+
+    tainted: list[int]
 
 
 class TaintedBlocks:
@@ -46,9 +50,9 @@ class TaintedBlocks:
         # vLLM also reports free blocks, in a reset of the prefix cache. A load is not ordered with the steps.
         due = {b.block_id for b in reused if b.is_null or (b.ref_cnt and b.block_id not in loading)}
         self._wait_for_reuse([block for block in reused if block.block_id not in due])
-        self._zeroing[id(step)] = block_ids = sorted(due)
-        setattr(step, STEP_FIELD, block_ids)
-        return [block_id for block_id in block_ids if not self._pool.blocks[block_id].is_null]
+        step.new_block_ids_to_zero = to_zero = BlocksToZero(step.new_block_ids_to_zero or ())
+        self._zeroing[id(step)] = to_zero.tainted = sorted(due)
+        return [block_id for block_id in due if not self._pool.blocks[block_id].is_null]
 
     def on_step_completed(self, step: SchedulerOutput) -> None:
         self._zeroing.pop(id(step), None)
@@ -60,7 +64,7 @@ class TaintedBlocks:
 
 def get_tainted_block_ids(step: SchedulerOutput) -> Sequence[int]:
     """Return the blocks to zero before a step."""
-    return getattr(step, STEP_FIELD, ())
+    return step.new_block_ids_to_zero.tainted if isinstance(step.new_block_ids_to_zero, BlocksToZero) else ()
 
 
 def zero_blocks(caches: Sequence[torch.Tensor], num_blocks: int, block_ids: Sequence[int]) -> None:

@@ -13,6 +13,11 @@ SCHEDULER = (
         "vllm.config.SpeculativeConfig.max_num_new_slots_for_drafting",
         "the share of a step's token budget for draft tokens",
     ),
+    ReliedOn(
+        "vllm.v1.core.block_pool.BlockPool.unpin_blocks",
+        "reports when a tainted block is allocated again",
+        ("self", "blocks", "on_reuse"),
+    ),
     ReliedOn("vllm.config.VllmConfig._set_compile_ranges", "called again for larger steps", ("self",)),
     ReliedOn(
         "vllm.v1.core.kv_cache_coordinator.partial_hash_hits_enabled",
