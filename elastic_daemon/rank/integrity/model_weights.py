@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from weakref import WeakKeyDictionary
 
+import structlog
 import torch
 from torch.nn.parameter import is_lazy
 from vllm.lora.layers import BaseLayerWithLoRA
@@ -20,6 +21,9 @@ from elastic_daemon.rank.experts.slots import ExpertSlots
 from elastic_daemon.rank.integrity.references import SlotReferences
 from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.rank.lora.manager import ElasticWorkerLoRAManager
+from elastic_daemon.vllm_compat import onednn
+
+log = structlog.get_logger(__name__)
 
 CONSTANT_NAME = re.compile(
     r"(^|_)(weight|bias|scales?|scalar|sinks|cos|sin|freqs?|timescales|normalizer)($|_)"
@@ -36,13 +40,25 @@ def iter_modules(models: Iterable[torch.nn.Module]) -> Iterator[tuple[str, torch
             yield name and f"{name}.", module
 
 
-def iter_loaded_weights(modules: Iterable[tuple[str, torch.nn.Module]]) -> NamedTensors:
-    """Yield the tensors that are final once the model is loaded."""
+def iter_loaded_weights(
+    modules: Iterable[tuple[str, torch.nn.Module]],
+) -> Iterator[tuple[str, torch.Tensor | None]]:
+    """Yield the tensors that are final once the model is loaded, and None for those that cannot be located."""
     for prefix, module in modules:
         yield from ((prefix + name, parameter) for name, parameter in module.named_parameters(recurse=False))
-        for cell in getattr(vars(module).get("cpu_linear"), "__closure__", None) or ():
-            if isinstance(cell.cell_contents, torch.Tensor):
-                yield f"{prefix}weight", cell.cell_contents
+        for state in _iter_cpu_kernel_state(module):
+            if isinstance(state, torch.Tensor):
+                yield f"{prefix}packed_weight", state
+            elif onednn.is_handler(state):
+                yield f"{prefix}packed_weight", onednn.get_packed_weights(state)
+
+
+def _iter_cpu_kernel_state(module: torch.nn.Module) -> Iterator[object]:
+    """Yield what the module's matrix multiplication uses in place of its parameter, which is empty or unused."""
+    attributes = vars(module)
+    yield from (cell.cell_contents for cell in getattr(attributes.get("cpu_linear"), "__closure__", None) or ())
+    for method in (attributes.get("quant_method"), attributes.get("scheme")):
+        yield from (getattr(kernel, "dnnl_handler", None) for kernel in getattr(method, "__dict__", {}).values())
 
 
 def iter_derived_constants(modules: Iterable[tuple[str, torch.nn.Module]]) -> NamedTensors:
@@ -86,6 +102,7 @@ class ModelWeightChecker(WeightChecker):
         # A view of a slot changes with the slot.
         self._slot_storages = {part.untyped_storage().data_ptr() for _, weights in experts for part in weights.values()}
         self._covered: set[tuple[int, int]] = set()
+        self.unchecked: set[str] = set()  # weights whose memory is out of reach
         self._add_new(iter_loaded_weights(iter_modules(models)))
 
     def add_derived_weights(self, lora_manager: ElasticWorkerLoRAManager | None) -> None:
@@ -95,15 +112,18 @@ class ModelWeightChecker(WeightChecker):
         if lora_manager is not None and (stacked := {name: t for name, t in iter_lora_slots(modules) if t.numel()}):
             self.add(adapters := AdapterReferences(stacked))
             lora_manager.observe_activations(adapters.on_activated)
+        if self.unchecked:
+            log.warning("weights_unchecked", count=len(self.unchecked), first=min(self.unchecked))
 
-    def _add_new(self, tensors: NamedTensors) -> None:
+    def _add_new(self, tensors: Iterable[tuple[str, torch.Tensor | None]]) -> None:
         for name, tensor in tensors:
-            if tensor.device.type != self._device.type or not _is_plain(tensor):
-                continue
-            key = tensor.data_ptr(), tensor.nbytes  # tied weights have several names
-            if key not in self._covered and tensor.untyped_storage().data_ptr() not in self._slot_storages:
-                self._covered.add(key)
-                self.add_dense({name: tensor})
+            if tensor is None or not _is_plain(tensor):
+                self.unchecked.add(name)
+            elif tensor.device.type == self._device.type:
+                key = tensor.data_ptr(), tensor.nbytes  # tied weights have several names
+                if key not in self._covered and tensor.untyped_storage().data_ptr() not in self._slot_storages:
+                    self._covered.add(key)
+                    self.add_dense({name: tensor})
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:

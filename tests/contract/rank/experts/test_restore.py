@@ -15,11 +15,13 @@ from structlog.testing import capture_logs
 
 from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.errors import WeightsChanged
 from elastic_daemon.placement import EMPTY, SlotLoad, Source
 from elastic_daemon.rank.experts import host_copies, restore
 from elastic_daemon.rank.experts.direct_load import DirectLoader, StagingReader
 from elastic_daemon.rank.experts.host_copies import HostCopyWriter
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
+from elastic_daemon.rank.integrity.weights import WeightChecker
 
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("empty_disk")]
 
@@ -103,6 +105,19 @@ def test_stored_experts_are_reported_and_load_into_other_slots(rank: FakeRank) -
     assert other.slot_values(0, 1) == {9.0}
     assert {source: stats.bytes for source, stats in loaded.by_source.items()} == {Source.HOST: report.bytes}
     assert not loaded.unusable_copies and not other.checkpoint_loads
+
+
+def test_damaged_slot_is_not_stored_until_it_is_loaded_again(rank: FakeRank) -> None:
+    layers = [dict(layer.named_parameters()) for layer in rank.slots._layers]
+    checker = rank.slots.checker = WeightChecker(layers, ["first", "second"])
+    rank.slots.get_slot_weights(0, 1)["w"][3] = 7
+    request_copies(rank, [(0, 4), (0, 1)])
+    assert rank.sent.get(timeout=WAIT_S).experts == ((0, 4),)
+    assert not rank.copies.path(0, 1).exists()
+    with pytest.raises(WeightsChanged):
+        rank.stage_when_woken()
+    load_slots(rank.slots, rank.copies, [load(0, 1, 4, Source.HOST)])
+    assert rank.slots.slot_values(0, 1) == {4.0} and checker.find_damage() is None
 
 
 def test_one_batch_is_staged_between_two_steps(rank: FakeRank, monkeypatch: pytest.MonkeyPatch) -> None:
