@@ -12,12 +12,14 @@ from vllm.distributed import parallel_state
 from vllm.distributed.eplb.eplb_state import EplbModelState
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.errors import PeerLost, WeightsChanged
 from elastic_daemon.placement import IntArray, Placement
 from elastic_daemon.rank.distributed.expert_transfer import ExpertTransfer
 from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.respread import sync_dp_state
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
+from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from elastic_daemon.wire.rank_messages import FromRank
 from tests.contract.rank.distributed.group_ranks import GroupRank
@@ -72,6 +74,40 @@ class ServingRank(GroupRank):
             identity, worker, None, StepTracker(NullHeartbeatPage()), self.sent.append, lambda: None
         )
         self._background.begin_epoch(EPOCH)
+
+    def check_weights(self, round_bytes: int) -> None:
+        """Take reference checksums, which then move with the experts."""
+        layers = [{str(i): part for i, part in enumerate(layer) if part.numel()} for layer in self._weights]
+        self._eplb.weight_checker = self._checker = WeightChecker(layers, ["layer"] * len(layers))
+        self._eplb._transfer = ExpertTransfer(self._groups.ep, 2 * self._checker.total_bytes, round_bytes)
+
+    def damage_slots(self, layer: int) -> None:
+        self._weights[layer][0].add_(1)
+
+    def damage_transfers(self) -> None:
+        """Flip a bit of the received weights, as a faulty link would."""
+        exchange = self._eplb._transfer.exchange
+
+        def damaging_exchange(*args: Any) -> Any:
+            (received := exchange(*args)).sources[0][0] ^= 1
+            return received
+
+        self._eplb._transfer.exchange = damaging_exchange  # type: ignore[method-assign, assignment]
+
+    def damaged_slots(self) -> tuple[tuple[int, int], ...]:
+        return () if (damage := self._checker.find_damage()) is None else damage.slots
+
+    def move(self, placement: Placement, layer: int) -> str | None:
+        """Move one layer, and return the name of the error, if any. Damage breaks the group, as its fence would."""
+        self._eplb.set_target_map(placement.physical_to_logical())
+        try:
+            self._eplb.move_layers((layer,))
+        except WeightsChanged:
+            self._groups.abort()
+            return "WeightsChanged"
+        except PeerLost:
+            return "PeerLost"
+        return None
 
     def _model_state(self, placement: Placement) -> EplbModelState:
         layers, physical = (table := torch.from_numpy(placement.physical_to_logical())).shape

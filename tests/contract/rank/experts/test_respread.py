@@ -266,3 +266,21 @@ def test_rebalancing_is_paused_during_a_respread() -> None:
         state.rearrange()
     state.rebalance_paused = True
     state.rearrange()
+
+
+def test_references_move_with_experts_and_damage_does_not(group: list[RankProcess]) -> None:
+    all_do(group, "check_weights", 512)  # the experts of layer 1 take several rounds
+    for layer in range(LAYERS):
+        assert all_do(group, "move", TARGET, layer) == [None] * len(group)
+    assert_all_hold(group, TARGET)
+    assert all_do(group, "damaged_slots") == [()] * len(group)
+
+    all_do(group[:1], "damage_transfers")
+    before = state(group[0])["expert_map"]
+    assert all_do(group, "move", INITIAL, 1) == ["PeerLost", None, None]
+    assert state(group[0])["expert_map"] == before and state(group[0])["weights_match"]
+
+    all_do(group[1:2], "damage_slots", 0)
+    assert all_do(group, "move", INITIAL, 0) == ["PeerLost", "WeightsChanged", "PeerLost"]
+    assert [state(rank)["weights_match"] for rank in group] == [True, False, True]
+    assert all_do(group, "damaged_slots") == [(), tuple((0, slot) for slot in range(SLOTS)), ()]
