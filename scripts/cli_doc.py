@@ -38,8 +38,11 @@ starting or killed daemon, they do not fall back, and exit with status 3. With `
 """
 
 SETTING_FLAGS = frozenset(info.flag for info in all_settings() if info.flag)
-MIN_COMMANDS_SHARING = 4
+MIN_COMMANDS_SHARING = 3
 """An option that this many commands share is listed once, under "Common options"."""
+
+MIN_TABLE_ROWS = 3
+"""Fewer arguments are described in the command's paragraph."""
 
 Option = tuple[str, str]
 """The usage and the help text of an argument."""
@@ -70,9 +73,13 @@ def _subcommands(parser: argparse.ArgumentParser) -> list[argparse.ArgumentParse
 def _command(parser: argparse.ArgumentParser, common: Mapping[Option, object]) -> Iterator[str]:
     examples = re.split(r"(?i)exit status(?:es)?:", parser.epilog or "")[0]
     notes = [line for line in examples.splitlines() if line and not line.lower().startswith((" ", "example"))]
+    rows = [(f"`{usage}`", text) for usage, text in _options(parser) if (usage, text) not in common]
+    if len(rows) < MIN_TABLE_ROWS:
+        notes += [f"{usage}: {text}." if text else f"Argument: {usage}." for usage, text in rows]
+        rows = []
     yield f"## {parser.prog}"
     yield paragraph(" ".join((parser.description or "", *notes)))
-    if rows := [(f"`{usage}`", text) for usage, text in _options(parser) if (usage, text) not in common]:
+    if rows:
         yield table(("argument", "meaning"), rows)
     yield "\n".join(("```console", *_console_lines(examples), "```"))
 
