@@ -348,7 +348,7 @@ class CapacityManager:
     def release_devices(self, rank: int) -> None:
         """Release a rank's GPUs, known or not."""
         self.incidents.forget(rank=rank)
-        for gpu in self.gpus.assigned(rank):
+        for gpu in self.gpus.reported_gpus(rank):
             self.release_gpu(gpu)
 
     def _unbar(self, gpu: str) -> bool:

@@ -69,8 +69,8 @@ class CorruptionHandler:
     def on_corrupted(self, event: p.RankCorrupted, record: RankRecord) -> None:
         core = self._core
         is_new = event.serial > self.serials.get(record.identity, -1)
-        if not is_new and event.epoch != core.epoch:
-            return  # the rank repeats it for the current fence
+        if not is_new and event.epoch != core.epoch and core.phase is not Phase.FENCING:
+            return
         can_reload = self._can_reload(event, record, is_new)
         if can_reload:
             self._experts.mark_damaged(record.rank, event.slots)
@@ -114,8 +114,9 @@ class CorruptionHandler:
     def _record(self, finding: Finding) -> tuple[Repair, dict[int, str]]:
         """Count a finding against its GPU. Return the repair, and the ranks that must leave that GPU with reasons."""
         core, capacity, record = self._core, self._capacity, finding.record
-        gpu = next(iter(capacity.gpus.assigned(record.rank)[finding.shard :]), None)
-        incident = p.Incident(*record.identity, gpu, finding.cause, core.unix_time, finding.tensors)
+        reported = next(iter(capacity.gpus.reported_gpus(record.rank)[finding.shard :]), None)
+        gpu = reported if capacity.gpus.is_known else None  # otherwise the rank cannot be moved off it
+        incident = p.Incident(*record.identity, reported, finding.cause, core.unix_time, finding.tensors)
         earlier = capacity.incidents.earlier_causes(incident)
         is_software = self._do_all_fail_alike(incident)
         is_excluded = bool(earlier) and not is_software
@@ -136,7 +137,7 @@ class CorruptionHandler:
             "corruption_detected",
             rank=record.rank,
             incarnation=record.incarnation,
-            gpu=next(iter(capacity.gpus.reported_gpus(record.rank)[finding.shard :]), None),
+            gpu=reported,
             host=capacity.gpus.rank_node(record.rank) or "localhost",
             shard=finding.shard,
             tensors=finding.tensors,
@@ -207,6 +208,10 @@ class CorruptionHandler:
         core = self._core
         if core.phase in COMPUTING_PHASES:
             self._capacity.incidents.mark_repaired()
+        if self._capacity.gpus.is_known:  # the pool may have learned the GPUs after a rank was excluded in their place
+            for incident in self._capacity.incidents.pop_exclusions():
+                if incident.gpu is not None:
+                    self._capacity.bar_corrupt_gpu(incident.gpu, incident.rank, REASON_CORRUPT_DATA)
         pending = {
             record.identity: f"{reason}, and will be excluded once the group can serve without it"
             for records, reason in self._pending_exclusions()

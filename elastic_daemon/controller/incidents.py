@@ -16,8 +16,8 @@ ALIKE_WINDOW_S: Final = 3600.0
 
 
 def is_same_device(a: Incident, b: Incident) -> bool:
-    """Compare the GPUs, or the ranks if a GPU is unknown: such a rank always restarts on the same device."""
-    return a.gpu == b.gpu if a.gpu and b.gpu else a.rank == b.rank
+    """Compare the GPUs, or the ranks if the GPUs are unknown: such a rank always restarts on the same device."""
+    return a.gpu == b.gpu and (a.gpu is not None or a.rank == b.rank)
 
 
 @dataclass
@@ -57,8 +57,18 @@ class IncidentLog:
             self.incidents = tuple(replace(incident, repaired=True) for incident in self.incidents)
 
     def forget(self, gpus: Collection[str] = (), rank: int | None = None) -> None:
-        """Drop the incidents of these GPUs, and those of a rank whose GPU was unknown."""
-        self.incidents = tuple(old for old in self.incidents if not (old.gpu in gpus if old.gpu else old.rank == rank))
+        """Drop the incidents of these GPUs, and those that count against a rank in place of its GPU."""
+        self.incidents = tuple(
+            old
+            for old in self.incidents
+            if old.gpu not in gpus and not (old.rank == rank and (old.gpu is None or old.excluded))
+        )
+
+    def pop_exclusions(self) -> list[Incident]:
+        """End the exclusions of ranks, and return their incidents."""
+        if excluded := [incident for incident in self.incidents if incident.excluded]:
+            self.incidents = tuple(replace(incident, excluded=False) for incident in self.incidents)
+        return excluded
 
     def excluded_ranks(self) -> set[int]:
         """Return the ranks that are excluded in place of their unknown GPUs."""

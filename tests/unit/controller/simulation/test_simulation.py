@@ -15,10 +15,11 @@ from elastic_daemon.controller import protocol as p
 from tests.unit.controller.simulation import world as simulation
 from tests.unit.controller.simulation.autoscaling import Autoscaled, AutoscaledCluster, ExternallyScaled
 from tests.unit.controller.simulation.cluster import FaultyCluster, GpuFailure, Rollout
+from tests.unit.controller.simulation.corruption import Corrupted, CorruptedCluster
 
 SCHEDULES = int(os.environ.get("SIM_SCHEDULES", "1000"))
 BATCHES = 10
-KINDS = (simulation.World, FaultyCluster, Rollout, GpuFailure)
+KINDS = (simulation.World, FaultyCluster, Rollout, GpuFailure, Corrupted, CorruptedCluster)
 
 
 @pytest.mark.skipif("SIM_SEED" not in os.environ, reason="set SIM_SEED to replay one schedule")
@@ -60,9 +61,11 @@ def test_schedules(batch: int) -> None:
         (FaultyCluster, 0.3, {"rank_left", "host_leave_refused", "host_evicted", "host_eviction_refused"}),
         (Rollout, 0.05, {"rank_left", "kv_transfer_abandoned"}),
         (GpuFailure, 0.05, {"host_evicted", "host_eviction_refused", "host_not_replaced"}),
+        (Corrupted, 0.3, {"corruption_detected", "audit_inconclusive", "gpu_barred", "rank_left_out"}),
+        (CorruptedCluster, 0.05, {"corruption_detected", "gpu_barred"}),
     ],
 )
-def test_cluster_schedules(kind: type[simulation.World], share: float, expected: set[str]) -> None:
+def test_cluster_and_corruption_schedules(kind: type[simulation.World], share: float, expected: set[str]) -> None:
     seen = set()
     for seed in range(int(SCHEDULES * share)):
         trace = simulation.run(seed, kind=kind).trace
