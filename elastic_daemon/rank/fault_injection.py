@@ -31,6 +31,7 @@ import structlog
 import torch
 
 from elastic_daemon import patches
+from elastic_daemon.rank.integrity.model_weights import iter_loaded_weights, iter_modules
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.wire.corruption_fault import FAULT_VARIABLE, Corruption, Damage, Injection, socket_path
 
@@ -116,8 +117,9 @@ def _corrupt(worker: Any, corruption: Corruption) -> Injection:
         return Injection(started)
     limit = 1 if corruption.damage == "bit" else None
     if corruption.target == "dense":
-        name, weights = _find_dense_parameter(runner.get_model(), layers, corruption.tensor)
-        _overwrite(weights, corruption.damage)
+        name, weights = _find_dense_weights(runner.get_model(), layers, corruption.tensor)
+        is_opaque = name.endswith(".packed_weight") and weights.dtype == torch.uint8  # oneDNN's memory
+        _overwrite(weights.view(runner.model_config.dtype) if is_opaque else weights, corruption.damage)
         return Injection(started, (name,))
     layer = corruption.layer
     filled = [slot for slot, expert in enumerate(worker.get_shard_expert_map()[layer]) if expert >= 0]
@@ -128,12 +130,12 @@ def _corrupt(worker: Any, corruption: Corruption) -> Injection:
     return Injection(started, (layers[layer].layer_name,), tuple((layer, slot) for slot in slots))
 
 
-def _find_dense_parameter(model: torch.nn.Module, layers: list[Any], part: str) -> tuple[str, torch.Tensor]:
+def _find_dense_weights(model: torch.nn.Module, layers: list[Any], part: str) -> tuple[str, torch.Tensor]:
     experts = {weights.data_ptr() for layer in layers for weights in layer.get_expert_weights()}
-    for name, parameter in model.named_parameters():
-        if part in name and parameter.numel() and parameter.data_ptr() not in experts:
-            return name, parameter.data
-    raise LookupError(f"no dense parameter has {part!r} in its name")
+    for name, weights in iter_loaded_weights(iter_modules([model])):
+        if part in name and weights.numel() and weights.data_ptr() not in experts:
+            return name, weights.data
+    raise LookupError(f"no dense tensor has {part!r} in its name")
 
 
 def _overwrite(weights: torch.Tensor, damage: Damage) -> None:
@@ -148,8 +150,8 @@ def _overwrite(weights: torch.Tensor, damage: Damage) -> None:
 
 
 def _scale_output(factor: float, apply: Callable[..., Any]) -> Callable[..., Any]:
-    def scaled(self: Any, output: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-        result = apply(self, output, *args, **kwargs)
+    def scaled(self: Any, *, output: torch.Tensor, **kwargs: Any) -> Any:
+        result = apply(self, output=output, **kwargs)
         output.mul_(factor)
         return result
 

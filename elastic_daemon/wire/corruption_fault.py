@@ -34,7 +34,7 @@ class Corruption:
     slot: int | None = None
     """A slot of this process. The default is all slots in use, or the first one for a single bit."""
     tensor: str = "norm"
-    """Selects the first dense parameter whose name contains this."""
+    """Selects the first dense tensor whose name contains this."""
     factor: float = -8.0
 
 

@@ -40,7 +40,7 @@ class ContinuousLoad:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """On a normal exit, wait for the streams in progress."""
+        """On a normal exit, wait until each client has run one more whole stream."""
         clients = asyncio.gather(*map(self._repeat, self._prompts))
         try:
             yield
@@ -59,9 +59,10 @@ class ContinuousLoad:
             await asyncio.sleep(FAST_POLL_INTERVAL_S)
 
     async def _repeat(self, prompt: str) -> None:
-        while not self._stopping:
+        while True:
+            is_last = self._stopping
             self.streams.append(await run_stream(self._client, prompt, self._tokens, on_token=self._count))
-            if self.streams[-1].error is not None:
+            if is_last or self.streams[-1].error is not None:
                 return
 
     def _count(self, _stream: int, tokens: int) -> None:

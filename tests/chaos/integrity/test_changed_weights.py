@@ -59,7 +59,9 @@ def cluster(shared: Cluster) -> Cluster:
 def test_damage_is_named_and_repaired(cluster: Cluster, damage, target, busy) -> None:
     before = cluster.health()["ranks"]
     with under_load(cluster, may_differ=damage == "finite") if busy else contextlib.nullcontext():
-        finding = wait_for_finding(cluster, 1, corrupt(cluster, 1, Corruption(damage, target, layer=1)))
+        finding = wait_for_finding(
+            cluster, 1, corrupt(cluster, 1, Corruption(damage, target, layer=1, tensor="qkv_proj"))
+        )
         cluster.wait_until_ok()
     assert (finding["gpu"], finding["cause"], finding["action"]) == (before[1]["gpu"], "checksum", ACTIONS[target])
     assert_repaired(cluster, finding)
