@@ -36,7 +36,8 @@ log = structlog.get_logger(__name__)
 
 DENSE_SHAPE: Final = (32, 256)
 EXPERT_TOKENS: Final = 2
-SUMS: Final = 80  # per output; the fewer elements a sum has, the smaller the error that shows in it
+MAX_SUMS: Final = 80  # per output; the fewer elements a sum has, the smaller the error that shows in it
+MIN_SUM_ELEMENTS: Final = 64  # with fewer, an error could change a sum and its norm alike
 NON_FINITE: Final = 1e30
 
 # A group may mix devices. These tolerances are relative to the norm of the elements of a sum.
@@ -49,12 +50,13 @@ SCALE_GAIN: Final = 4  # the scale is a mean over all sums, so it is more precis
 
 
 def summarize(output: torch.Tensor, tolerance: float) -> torch.Tensor:
-    """Reduce `output` to SUMS + 1 values, in units of `tolerance`. Every element counts in one of the sums.
+    """Reduce `output` to a few sums and its scale, in units of `tolerance`. Every element counts in one sum.
 
     A sum is divided by the norm of its elements, or by the mean norm if that is larger, because its rounding error is
     proportional to these. The last value shows an error in the common scale, which that division hides.
     """
-    parts = functional.pad(output.flatten().float(), (0, -output.numel() % SUMS)).view(-1, SUMS)
+    num_sums = min(MAX_SUMS, math.ceil(output.numel() / MIN_SUM_ELEMENTS))
+    parts = functional.pad(output.flatten().float(), (0, -output.numel() % num_sums)).view(-1, num_sums)
     norms = torch.linalg.vector_norm(parts, dim=0)
     scale = norms.mean(0, keepdim=True).clamp(min=torch.finfo(torch.float32).tiny)
     return torch.cat([parts.sum(0) / norms.maximum(scale), SCALE_GAIN * scale.log()]) / tolerance
@@ -82,7 +84,9 @@ class _ExpertAudit:
         layer.global_num_experts = size
         layer._expert_map = torch.tensor([0] + [-1] * (size - 1), dtype=torch.int32, device=device)
         self._config, self._layer, self._workspace = config, layer, workspace.WorkspaceManager(device)
-        self._hidden = _make_input(0, EXPERT_TOKENS, moe.hidden_dim, dtype=moe.in_dtype, device=device)
+        self._width = moe.hidden_dim_unpadded  # the padding depends on the kernel
+        hidden = _make_input(0, EXPERT_TOKENS, self._width, dtype=moe.in_dtype, device=device)
+        self._hidden = functional.pad(hidden, (0, moe.hidden_dim - self._width))
         # Some kernels drop an expert that a token selects twice, so the other choices are experts of other ranks.
         self._ids = torch.arange(top_k, dtype=torch.int32, device=device).repeat(EXPERT_TOKENS, 1)
         self._weights = (self._ids == 0).float()
@@ -102,7 +106,7 @@ class _ExpertAudit:
             override_attrs(partial_sums, tp_group=None),  # exact sums would be reduced over the shards
         ):
             output = self._layer.forward_modular(self._hidden.clone(), self._weights.clone(), self._ids.clone())
-        return summarize(output, self._tolerance)
+        return summarize(output[:, : self._width], self._tolerance)
 
 
 class ArithmeticAudit:
@@ -134,6 +138,10 @@ class ArithmeticAudit:
             log.warning("audit_without_expert", reason=summarize_error(error))
             return make()
         return audit
+
+    @property
+    def has_expert(self) -> bool:
+        return self._expert is not None
 
     @property
     def tensors(self) -> dict[str, torch.Tensor]:
