@@ -8,49 +8,26 @@ they do throughput. Ratios are geometric means over the rounds, with their 95% c
 from __future__ import annotations
 
 import argparse
-import ctypes
-import itertools
-import math
 import sys
-import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import fmean, median, stdev
-from typing import NamedTuple
+from statistics import median
 
 from rich.table import Table
 
-from bench.lib.cli import add_count, add_float, add_serve_args, log_progress, make_base_parser
-from bench.lib.deployment import get_rank_pids, run_with_daemon
-from bench.lib.kv_pool import POOL_FLAGS, check_pool, distinct_prompts, long_context_model
+from bench.lib.cli import add_count, add_float, add_serve_args, make_base_parser
+from bench.lib.kv_pool import POOL_FLAGS, check_pool, long_context_model
 from bench.lib.report import Report, Threshold, at_most, make_table, run_benchmark
+from bench.lib.side_by_side import MIN_ROUNDS, Cost, Workload, alternate, mean_ratio, run_with_both
 from elastic_daemon.cli.drill.daemon import DaemonHandle
-from elastic_daemon.cli.drill.load import run_streams
-from elastic_daemon.errors import ElasticError
 
 MAX_COST_RATIO = 1.02
-MIN_ROUNDS = 4
 POOL_SIZE_FLAGS = ("--kv-pool-size", "0.25")
 """With `auto`, a single rank would get no pool."""
 
 
-class Workload(NamedTuple):
-    streams: int
-    prompt: int
-    output: int
-
-    @property
-    def tokens(self) -> int:
-        return self.streams * (self.prompt + self.output)
-
-
 WORKLOADS = {"short": Workload(8, 32, 32), "long": Workload(2, 1024, 32)}
 """Short requests bypass the pool. Long ones are mostly prefill, which fills blocks at the highest rate."""
-
-
-class Cost(NamedTuple):
-    cpu_s: float
-    wall_s: float
 
 
 @dataclass(frozen=True)
@@ -58,13 +35,6 @@ class Round:
     workload: str
     pool: Cost
     off: Cost
-
-
-def mean_ratio(ratios: Sequence[float]) -> tuple[float, float]:
-    """Return the geometric mean, and the half-width of its 95% confidence interval."""
-    logs = [math.log(ratio) for ratio in ratios]
-    mean = math.exp(fmean(logs))
-    return mean, mean * 2 * stdev(logs) / math.sqrt(len(logs))
 
 
 @dataclass
@@ -94,52 +64,16 @@ class CostReport(Report):
         return [table]
 
 
-def cpu_seconds(pid: int) -> float:
-    """Return the CPU time of all threads of a process. /proc rounds it to 10 ms, which is too coarse for a round."""
-    clock = ctypes.c_int()
-    if ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
-        raise ElasticError(f"process {pid} has exited")
-    return time.clock_gettime(clock.value)
-
-
-async def serve_round(daemon: DaemonHandle, pids: Sequence[int], name: str, number: int) -> Cost:
-    load = WORKLOADS[name]
-    samplings = distinct_prompts(f"{name} {number}", load.streams, load.prompt)
-    cpu_s, started_at = sum(map(cpu_seconds, pids)), time.monotonic()
-    streams = await run_streams(daemon.url, [""] * load.streams, load.output, samplings=samplings)
-    if errors := [stream.error for stream in streams if stream.error is not None]:
-        raise ElasticError(f"a stream failed: {errors[0]}")
-    return Cost(sum(map(cpu_seconds, pids)) - cpu_s, time.monotonic() - started_at)
-
-
-async def alternate(report: CostReport, daemons: dict[bool, DaemonHandle], seconds: float) -> None:
-    pids = {}
-    for pool, daemon in daemons.items():
-        await check_pool(daemon, pool)
-        pids[pool] = list(itertools.chain.from_iterable((await get_rank_pids(daemon)).values()))
-    log_progress(f"  alternating for {seconds:g} s")
-    deadline = time.monotonic() + seconds
-    for number in itertools.count():
-        for name in WORKLOADS:
-            order = (True, False) if number % 2 else (False, True)
-            costs = {pool: await serve_round(daemons[pool], pids[pool], name, number) for pool in order}
-            if number:  # the first round is a warm-up
-                report.rounds.append(Round(name, costs[True], costs[False]))
-        if number >= MIN_ROUNDS and time.monotonic() > deadline:
-            return
-
-
 async def measure(report: CostReport, args: argparse.Namespace) -> None:
+    async def compare(daemons: Mapping[bool, DaemonHandle]) -> None:
+        for pool, daemon in daemons.items():
+            await check_pool(daemon, pool)
+        async for name, on, off in alternate(daemons, WORKLOADS, args.seconds):
+            report.rounds.append(Round(name, on, off))
+
     with long_context_model(args.model, 2048) as model:
         flags = {pool: (model, *POOL_SIZE_FLAGS, *args.serve_args, *POOL_FLAGS[pool]) for pool in (True, False)}
-
-        async def with_pool(first: DaemonHandle) -> None:
-            async def with_both(second: DaemonHandle) -> None:
-                await alternate(report, {True: first, False: second}, args.seconds)
-
-            await run_with_daemon(report, "without the pool", args.ranks, with_both, flags[False])
-
-        await run_with_daemon(report, "with the pool", args.ranks, with_pool, flags[True])
+        await run_with_both(report, "the pool", args.ranks, compare, flags)
 
 
 def make_parser() -> argparse.ArgumentParser:

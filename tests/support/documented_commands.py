@@ -145,6 +145,7 @@ BENCH_SMOKE_ARGS = {
     "bench.autoscale": ("--help",),
     "bench.kv_pool": ("--help",),
     "bench.kv_pool_cost": ("--help",),
+    "bench.integrity_cost": ("--help",),
     "bench.routing": ("--help",),
     "bench.gpu.aborts": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
@@ -155,6 +156,7 @@ BENCH_SMOKE_ARGS = {
 """The arguments that each benchmark is run with. Its documented arguments are only parsed."""
 
 RUN_BY_OTHER_TESTS = (
+    (r"elastic-daemon drill --fault corrupt", "tests/e2e/cli/test_drill.py", '"--fault", "corrupt"'),
     (r"systemd-analyze security", "tests/unit/project/test_units.py", '"systemd-analyze", "security"'),
     (r"systemd-analyze verify", "tests/unit/project/test_units.py", '"systemd-analyze", "verify"'),
     (r"pip install '\S+\[cpu\]", "tests/e2e/cli/test_installation.py", '"install", f"{wheel}[cpu]"'),

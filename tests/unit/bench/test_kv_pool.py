@@ -6,7 +6,8 @@ import pytest
 
 from bench.chaos.pool_faults import FLIPPED_BYTES, flip_bytes
 from bench.kv_pool import KILL, SCALE_DOWN, PoolReport, Trial, longest_waits
-from bench.kv_pool_cost import Cost, CostReport, Round, mean_ratio
+from bench.kv_pool_cost import CostReport, Round
+from bench.lib.side_by_side import Cost, mean_ratio
 
 
 def test_waits_before_the_change_do_not_count():
