@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import inspect
 import math
 import os
 import struct
+from types import ModuleType
 from typing import Any
 
 import torch
-from vllm import _custom_ops as ops
 
-Handler = Any  # a CPUDNNLGEMMHandler, which only versions with a CPU backend define
+Handler = Any  # a CPUDNNLGEMMHandler; its module depends on vLLM's version
 
 # Offsets in words of 8 bytes.
 HANDLER_FIRST_ARGUMENT = 8  # in DNNLMatMulPrimitiveHandler: the first node of the unordered_map `memory_cache_`
@@ -36,11 +37,12 @@ def is_handler(value: object) -> bool:
 
 def get_packed_weights(handler: Handler) -> torch.Tensor | None:
     """Return a view of the bytes that the handler's kernel reads, or None if this build stores them differently."""
-    return _find_weights(handler) if _is_layout_known() else None
+    ops = inspect.getmodule(type(handler))
+    return _find_weights(handler) if ops is not None and _is_layout_known(ops) else None
 
 
 @functools.cache
-def _is_layout_known() -> bool:
+def _is_layout_known(ops: ModuleType) -> bool:
     weight = torch.arange(1, 7001, dtype=torch.float32, device="cpu").view(100, 70)
     if (found := _find_weights(ops.create_onednn_mm(weight.t()))) is None:
         return False

@@ -26,9 +26,10 @@ from elastic_daemon.vllm_compat import onednn
 log = structlog.get_logger(__name__)
 
 CONSTANT_NAME = re.compile(
-    r"(^|_)(weight|bias|scales?|scalar|sinks|cos|sin|freqs?|timescales|normalizer)($|_)"
+    r"(^|_)(weight|bias|scale|scalar|sinks|cos|sin|freqs?|timescales|normalizer|root_size)($|_)"
     r"|^(W_U?[KV]|pe$|pos_embed$|pos_enc$|positional_embedding$|mask_hidden$)"
 )
+SCRATCH_NAME = re.compile(r"workspace|scratch|buf(fer)?s?($|_)|scale_cache|_stacked$")  # the last are LoRA slots
 
 NamedTensors = Iterator[tuple[str, torch.Tensor]]
 
@@ -45,7 +46,9 @@ def iter_loaded_weights(
 ) -> Iterator[tuple[str, torch.Tensor | None]]:
     """Yield the tensors that are final once the model is loaded, and None for those that cannot be located."""
     for prefix, module in modules:
-        yield from ((prefix + name, parameter) for name, parameter in module.named_parameters(recurse=False))
+        for name, parameter in module.named_parameters(recurse=False):
+            if not SCRATCH_NAME.search(name):
+                yield prefix + name, parameter
         for state in _iter_cpu_kernel_state(module):
             if isinstance(state, torch.Tensor):
                 yield f"{prefix}packed_weight", state
@@ -65,7 +68,7 @@ def iter_derived_constants(modules: Iterable[tuple[str, torch.nn.Module]]) -> Na
     """Yield the constant buffers and attributes. The first step may still create, cast or fill them."""
     for prefix, module in modules:
         for name, value in (module._buffers | vars(module)).items():
-            if isinstance(value, torch.Tensor) and CONSTANT_NAME.search(name) and not name.endswith("_stacked"):
+            if isinstance(value, torch.Tensor) and CONSTANT_NAME.search(name) and not SCRATCH_NAME.search(name):
                 yield prefix + name, value
 
 

@@ -42,4 +42,4 @@ def test_view_of_int8_weights_outlives_other_references_to_its_handler() -> None
 @pytest.mark.parametrize("shift", [-2, -1, 1])
 def test_another_layout_is_recognized(offset: str, shift: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(onednn, offset, getattr(onednn, offset) + shift)
-    assert not onednn._is_layout_known.__wrapped__()
+    assert not onednn._is_layout_known.__wrapped__(ops)

@@ -105,6 +105,17 @@ ADAPTERS = (
         "names the parts of a packed layer; a part may repeat",
         attributes=("packed_modules",),
     ),
+    ReliedOn(
+        f"{_LORA}.model_manager.LRUCacheLoRAModelManager.activate_adapter",
+        "extended: the only writer of LoRA slots, so it updates their checksums",
+        ("self", "lora_id"),
+    ),
+    ReliedOn(f"{_LORA}.model_manager.LoRAModelManager", "holds adapters by id", attributes=("_registered_adapters",)),
+    ReliedOn(
+        f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA",
+        "holds the LoRA slots",
+        attributes=("lora_a_stacked", "lora_b_stacked"),
+    ),
     ReliedOn(f"{_LORA}.lora_model.LoRAModel", "holds an adapter's weights by layer", attributes=("loras",)),
     ReliedOn(
         "vllm.model_executor.models.utils.WeightsMapper",
