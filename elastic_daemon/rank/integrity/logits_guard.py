@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -34,8 +35,8 @@ class LogitsGuard:
     def __init__(self, model: torch.nn.Module) -> None:
         self.non_finite_req_ids: Collection[str] = ()
         """Of the last step whose output was read."""
-        self._in_step = False
-        self._sums: torch.Tensor | None = None
+        self._in_step = self._has_logits = False
+        self._sums: torch.Tensor | None = None  # by row; on CPU, only if their total is not finite
         for module in model.modules():
             is_processor = isinstance(module, LogitsProcessor | LogitsProcessorWithLoRA)
             if is_processor and patches.claim("integrity.logits_guard", module):
@@ -43,39 +44,38 @@ class LogitsGuard:
 
     def begin_step(self) -> None:
         """Treat the next logits as those to sample from, and any later ones as those of prompt logprobs."""
-        self._in_step, self._sums = True, None
+        self._in_step, self._has_logits, self._sums = True, False, None
 
     def _on_logits(self, _module: torch.nn.Module, _args: Any, logits: torch.Tensor) -> None:
         if not self._in_step:
             return
-        sums = logits.sum(-1, dtype=torch.float32 if logits.dtype == torch.float16 else None)  # which would overflow
-        if self._sums is not None:
-            logits += sums.unsqueeze(-1) * 0  # makes a bad row all NaN, so that each of its logprobs shows it
-        elif not sums.is_cpu:
-            self._sums = sums.to("cpu", non_blocking=True)  # on the step's stream, so it arrives before the tokens
-        else:
-            self._sums = sums
-            if not math.isfinite(sum(sums.tolist())):
-                logits.nan_to_num_(0, 0, 0)  # for the sampler. On a GPU, the runner clamps the sampled ids instead
+        dtype = torch.float32 if logits.dtype is torch.float16 else None  # a sum in float16 would overflow
+        if self._has_logits:
+            logits += logits.sum(-1, keepdim=True, dtype=dtype) * 0  # a bad row becomes NaN, and so do its logprobs
+        elif not logits.is_cpu:
+            # On the step's stream, the copy arrives before the tokens. The runner clamps ids that come from NaN.
+            self._sums = logits.sum(-1, dtype=dtype).to("cpu", non_blocking=True)
+        elif not math.isfinite(logits.sum(dtype=dtype).item()):
+            self._sums = logits.sum(-1, dtype=dtype)
+            logits.nan_to_num_(0, 0, 0)  # for the sampler
+        self._has_logits = True
 
     def end_step(self, output: Any, num_draft_tokens: Sequence[int] | None) -> Any:
         """Add the result to a runner's output, once that is ready. Each request has a row, and one per draft token."""
-        sums, self._sums, self._in_step = self._sums, None, False
-        if sums is None:
-            return output
-        if isinstance(output, AsyncModelRunnerOutput):
-            return _CheckedOutput(output, lambda ready: self._check(ready, sums, num_draft_tokens))
-        return self._check(output, sums, num_draft_tokens)
+        sums, self._in_step = self._sums, False
+        if isinstance(output, ModelRunnerOutput):
+            return self._check(output, sums, num_draft_tokens)
+        return _CheckedOutput(output, partial(self._check, sums=sums, num_draft_tokens=num_draft_tokens))
 
     def _check(
-        self, output: ModelRunnerOutput, sums: torch.Tensor, num_draft_tokens: Sequence[int] | None
+        self, output: ModelRunnerOutput, sums: torch.Tensor | None, num_draft_tokens: Sequence[int] | None
     ) -> ModelRunnerOutput:
-        found: set[str] = set()
-        if not math.isfinite(sum(rows := sums.tolist())):
+        found: list[str] = []
+        if sums is not None and not math.isfinite(sum(rows := sums.tolist())):
             owners = np.repeat(output.req_ids, 1 if num_draft_tokens is None else np.add(num_draft_tokens, 1)).tolist()
-            found.update(req_id for req_id, row in zip(owners, rows, strict=True) if not math.isfinite(row))
+            found += (req_id for req_id, row in zip(owners, rows, strict=True) if not math.isfinite(row))
         if output.prompt_logprobs_dict or output.prompt_token_id_logprobs_dict:
-            found.update(req_id for req_id, logprobs in _iter_prompt_logprobs(output) if logprobs.isnan().any())
+            found += (req_id for req_id, logprobs in _iter_prompt_logprobs(output) if logprobs.isnan().any())
         self.non_finite_req_ids = found
         if found:
             output.num_nans_in_logits = NonFiniteLogits.fromkeys(found, 1)

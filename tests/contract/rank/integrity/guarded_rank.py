@@ -5,6 +5,7 @@ It prints one JSON object with the `Result` of each request, by scenario and nam
 
 from __future__ import annotations
 
+import itertools
 import json
 import sys
 from typing import Any, NamedTuple
@@ -49,6 +50,7 @@ class GuardedRank:
         self.lora = LoRARequest(adapters[0].name, 1, adapters[0].name) if adapters else None
         self.model = self.worker.model_runner.get_model()
         self.results: dict[str, Result] = {}
+        self.numbers = itertools.count()
         self.core.scheduler.set_cache_generation(0)
         next(weight for name, weight in self.model.named_parameters() if "embed_tokens" in name)[OVERFLOWS] = torch.nan
 
@@ -56,8 +58,9 @@ class GuardedRank:
         params = SamplingParams(**{"temperature": 0, "max_tokens": TOKENS, "allowed_token_ids": HARMLESS} | options)
         if params.structured_outputs is not None:
             params.structured_outputs._backend = "xgrammar"
+        req_id = f"{name} {next(self.numbers)}"  # vLLM keeps a recurrent state's position under a finished id
         request = Request(
-            name, prompt, params, None, lora_request=self.lora, block_hasher=self.core.request_block_hasher
+            req_id, prompt, params, None, lora_request=self.lora, block_hasher=self.core.request_block_hasher
         )
         if request.use_structured_output:
             self.core.structured_output_manager.grammar_init(request)
@@ -68,9 +71,9 @@ class GuardedRank:
         outputs, executed = self.core.step_fn()
         self.core.post_step(executed)
         for output in (output for message in (outputs or {}).values() for output in message.outputs):
-            tokens, _, had = self.results[output.request_id]
+            tokens, _, had = self.results[name := output.request_id.split()[0]]
             has = had or output.new_prompt_logprobs_tensors is not None
-            self.results[output.request_id] = Result([*tokens, *output.new_token_ids], output.stop_reason, has)
+            self.results[name] = Result([*tokens, *output.new_token_ids], output.stop_reason, has)
 
     def finish(self) -> dict[str, Result]:
         while self.core.scheduler.has_requests() or self.core.batch_queue:
