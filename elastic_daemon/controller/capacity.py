@@ -335,6 +335,11 @@ class CapacityManager:
             return core.now
         return core.now + core.policy.start_backoff(crashes, in_regroup=True)
 
+    def on_gpus_seen(self, event: p.GpusSeen) -> None:
+        self.gpus.update(event.gpus, self._core.now)
+        if self.gpus.follow_corrupt_gpus({gpu.uuid for gpu in event.gpus}):
+            self._core.emit(p.StoreBarred(dict(self.gpus.barred)))
+
     def bar_corrupt_gpu(self, gpu: str, rank: int, reason: str) -> None:
         if self.gpus.mark_corrupt(gpu, reason):
             self._core.record_event("gpu_barred", gpu=gpu, rank=rank, reason=reason)

@@ -268,7 +268,7 @@ class Controller:
             case p.Standstill():
                 self.faults.on_standstill(event)
             case p.GpusSeen():
-                self.capacity.gpus.update(event.gpus, core.now)
+                self.capacity.on_gpus_seen(event)
                 self.node_drains.on_gpus_seen()
                 self.autoscaler.note_worker_size()
             case p.HostLost(ranks, status):

@@ -94,7 +94,8 @@ class CorruptionHandler:
     def repair(self, findings: Iterable[Finding]) -> None:
         """Invalidate all caches, and repair the ranks in one group change."""
         core, coordinator = self._core, self._coordinator
-        restarts, reloads = {}, []
+        restarts: dict[int, str] = {}
+        reloads = []
         for finding in findings:
             if finding.record.state in MEMBER_STATES:  # other ranks have not contributed to any step
                 core.cache_generation += 1

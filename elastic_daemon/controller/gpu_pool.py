@@ -183,6 +183,15 @@ class GpuPool:
         self.barred[uuid] = reason
         return True
 
+    def follow_corrupt_gpus(self, listed: Collection[str]) -> bool:
+        """Keep a corrupt GPU barred when its node returns under another name, as a pod does. Return True if one has."""
+        # Only real GPUs have unique ids.
+        names = {gpu_uuid(gpu): gpu for gpu in listed if gpu.startswith("GPU-")}
+        renamed = [gpu for gpu in self.corrupt_gpus if gpu not in listed and gpu_uuid(gpu) in names]
+        for gpu in renamed:
+            self.mark_corrupt(names[gpu_uuid(gpu)], self.barred.pop(gpu))
+        return bool(renamed)
+
     def is_corrupt(self, uuid: str) -> bool:
         return self.barred.get(uuid) in (REASON_CORRUPT_DATA, REASON_WRONG_ARITHMETIC)
 

@@ -130,7 +130,7 @@ def test_shutdown_waits_for_the_reload() -> None:
 
 
 @pytest.mark.parametrize("dense", [True, False])
-def test_repeat_bars_the_gpu_until_it_is_released(dense: bool) -> None:
+def test_repeat_excludes_the_gpu_until_it_is_released(dense: bool) -> None:
     shell = serving()
     corrupt(shell, 1, dense=dense)
     shell.settle()
@@ -155,6 +155,23 @@ def test_scaling_does_not_release_the_gpu() -> None:
     corrupt(shell.settle(), 1, 2)
     shell.recover(0, 2, 3).scale(4)  # this starts the absent rank without its backoff
     assert shell.settle().start_of(1).gpus == (SPARE,) and barred(shell) == {B}
+
+
+def test_exclusion_evicts_the_pod_and_follows_the_gpu_to_the_next_one() -> None:
+    others = [f"{gpu}@a" for gpu in (A, B, C)]
+    shell = serving(replace(CHECKING, replace_nodes=True), (*others, f"{D}@old"))
+    corrupt(shell, 3)
+    corrupt(shell.settle(), 3, 2)
+    assert [eviction.node for eviction in of(p.ReplaceNode, shell.settle().actions)] == ["old"]
+    shell.report_gpus(*others, f"{D}@new")
+    assert shell.settle().serving == [0, 1, 2] and barred(shell) == {f"{D}@new"}
+
+
+def test_exclusion_outlives_the_daemon() -> None:
+    shell = serving()
+    corrupt(shell, 1)
+    stored = of(p.StoreBarred, corrupt(shell.settle(), 1, 2))[-1].barred
+    assert Shell(CHECKING, GpuPool(GPUS, 1, 0.0, stored)).serve().start_of(1).gpus != (B,)
 
 
 def test_only_the_gpu_of_the_damaged_shard_counts() -> None:

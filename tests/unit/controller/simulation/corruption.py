@@ -24,6 +24,7 @@ class Corrupted(World):
         super().__init__(seed)
         self.findings: dict[p.Identity, p.RankCorrupted] = {}  # until they are repaired
         self.serials: Counter[p.Identity] = Counter()
+        self.counted: Counter[p.Identity] = Counter()  # the findings that have had an event
         self.reported: set[tuple[p.Identity, int]] = set()  # the findings that a controller has received
         self.repeats: dict[tuple[type, p.Identity, int], p.RankCorrupted] = {}  # by the message that each precedes
         self.ever_damaged: set[tuple[p.Identity, int, int]] = set()
@@ -170,10 +171,12 @@ class Corrupted(World):
             case p.Regroup():
                 assert self.snapshot is not None and action.cache_generation == self.snapshot.cache_generation
                 assert self.generations.setdefault(action.epoch, action.cache_generation) == action.cache_generation
+                self.check_reload(action)
             case p.Resume():
                 self.check_resume(action)
             case p.StartRank():
-                assert REASON_WRONG_ARITHMETIC not in map(self.barred.get, action.gpus), "uses an excluded GPU"
+                unusable = {gpu_uuid(gpu) for gpu, reason in self.barred.items() if reason == REASON_WRONG_ARITHMETIC}
+                assert unusable.isdisjoint(map(gpu_uuid, action.gpus)), "uses an excluded GPU"
             case p.CheckIntegrity() if not self.should_fail(2):
                 self.later(
                     self.rng.uniform(0.04, 0.3), self.finish_check, self.processes[action.rank], action, self.now
@@ -188,6 +191,12 @@ class Corrupted(World):
                 self.check_exclusion(gpu_uuid(fields["gpu"]))
             case p.RecordEvent("rank_left_out", fields) if is_for_corruption(fields["reason"]):
                 self.check_exclusion(*self.devices(self.processes[fields["rank"]]))
+
+    def check_reload(self, action: p.Regroup) -> None:
+        identity = self.processes[action.rank].identity
+        if (finding := self.findings.get(identity)) is not None and (identity, finding.serial) in self.reported:
+            held = {slot for slot in finding.slots if action.placement.columns[action.rank][slot] != EMPTY}
+            assert not finding.dense and held <= {(load.layer, load.slot) for load in action.loads}, "keeps damage"
 
     def check_resume(self, action: p.Resume) -> None:
         identity, generation = self.processes[action.rank].identity, self.generations[action.epoch]
@@ -204,6 +213,9 @@ class Corrupted(World):
         if fields["cause"] == "audit":
             self.accused.add(process.identity)
             self.tainted = max(self.tainted, self.computed_in[process.identity])
+        else:
+            self.counted[process.identity] += 1
+            assert self.counted[process.identity] <= self.serials[process.identity], "counts a repeated message"
 
     def check_exclusion(self, *devices: Device) -> None:
         assert any(device in self.wrong or self.upsets[device] > 1 for device in devices), f"{devices} are healthy"
