@@ -116,7 +116,7 @@ def test_damage_names_all_tensors_and_slots_and_the_last_good_pass() -> None:
         checker.require_intact([(1, 0), (0, 2)])
 
 
-def test_reference_comes_from_the_source_and_voids_earlier_results() -> None:
+def test_reference_comes_from_the_source_and_drops_earlier_results() -> None:
     layers, checker = make_experts()
     layers[0]["w"][1:3] = 0
     assert checker.start_next(checker.total_bytes) == checker.total_bytes
