@@ -11,7 +11,8 @@ from collections import deque
 from statistics import median_low
 from typing import Final, NamedTuple
 
-TIME_BUDGET: Final = 0.0025
+TIME_BUDGET: Final = 0.0022
+"""The group may lose 0.25 %. It waits for its slowest rank at the pace of its fastest, and scheduling is not timed."""
 MIN_AUDIT_SHARE: Final = 0.2  # of the budget; checksums come first, because only they have a deadline
 TARGET_PERIOD_S: Final = 5.0  # a change must be found in 10 s, and on a GPU a result is only read with the next slice
 SLICE_S: Final = 0.001
