@@ -93,8 +93,8 @@ def start_corruption_fault(worker: Any) -> None:
             reply: Injection | str
             try:
                 corruption = msgspec.json.decode(self.rfile.readline(), type=Corruption)
-                reply = _corrupt(worker, corruption)
-                log.warning("corruption_injected", damage=corruption.damage, tensors=reply.tensors)
+                reply = injection = _corrupt(worker, corruption)
+                log.warning("corruption_injected", damage=corruption.damage, tensors=injection.tensors)
             except (msgspec.DecodeError, LookupError) as error:
                 reply = str(error)
             self.wfile.write(msgspec.json.encode(reply) + b"\n")
@@ -133,7 +133,7 @@ def _corrupt(worker: Any, corruption: Corruption) -> Injection:
 def _find_dense_weights(model: torch.nn.Module, layers: list[Any], part: str) -> tuple[str, torch.Tensor]:
     experts = {weights.data_ptr() for layer in layers for weights in layer.get_expert_weights()}
     for name, weights in iter_loaded_weights(iter_modules([model])):
-        if part in name and weights.numel() and weights.data_ptr() not in experts:
+        if part in name and weights is not None and weights.numel() and weights.data_ptr() not in experts:
             return name, weights.data
     raise LookupError(f"no dense tensor has {part!r} in its name")
 

@@ -16,6 +16,7 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.wire.corruption_fault import Corruption
 from tests.chaos.features.test_kv_pool import PROMPT_TOKENS, long_prompt, moved_tokens
 from tests.chaos.integrity.corruption import (
+    FINDING,
     assert_repaired,
     corrupt,
     corruptible_cluster,
@@ -136,6 +137,16 @@ def test_repeat_excludes_the_gpu_until_it_is_released(cluster: Cluster) -> None:
     with cluster.control_client() as client:
         assert client.post(f"/gpus/{gpu}/release", json={}).status_code == 200
     assert_repaired(cluster, finding)
+
+
+@slow
+def test_two_ranks_are_damaged_at_once(cluster: Cluster) -> None:
+    with under_load(cluster):
+        corrupt(cluster, 0, Corruption("nan", "expert"))
+        corrupt(cluster, 2, Corruption("nan", "dense", tensor="mlp.gate"))
+        findings = cluster.wait_for(lambda: len(found := cluster.events(FINDING)) > 1 and found)
+    assert sorted((finding["rank"], finding["action"]) for finding in findings) == [(0, "reload"), (2, "restart")]
+    assert_repaired(cluster, findings[-1])
 
 
 @contextlib.contextmanager
