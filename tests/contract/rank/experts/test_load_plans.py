@@ -19,6 +19,7 @@ from elastic_daemon.rank.experts import slots as expert_slots
 from elastic_daemon.rank.experts.checkpoint import CheckpointExpertReader, ExpertTensorIndex
 from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
+from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError, identify_checkpoint
 from tests.contract.rank.experts.test_restore import FakeLayer
 from tests.support import fork_server
@@ -96,6 +97,13 @@ def test_each_batch_reports_progress(prepare, monkeypatch):
     progress = []
     slots.on_progress = lambda: progress.append(True)
     assert len(load_with_plans(slots, loader)) == len(LOST) <= len(progress)
+
+
+def test_plans_renew_the_reference_checksums(prepare):
+    slots, loader = prepare(lambda _, w: w.roll(16, 0))
+    slots.checker = WeightChecker([{"w": layer.w} for layer in slots._layers], ["layer"] * LAYERS)
+    assert load_with_plans(slots, loader) == LOST
+    assert slots.checker.find_damage() is None
 
 
 def test_verification_times_out_on_hung_storage(prepare, monkeypatch):
