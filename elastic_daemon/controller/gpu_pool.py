@@ -186,7 +186,7 @@ class GpuPool:
     def follow_corrupt_gpus(self, listed: Collection[str]) -> bool:
         """Keep a corrupt GPU barred when its node returns under another name, as a pod does. Return True if one has."""
         # Only real GPUs have unique ids.
-        names = {gpu_uuid(gpu): gpu for gpu in listed if gpu.startswith("GPU-")}
+        names = {gpu_uuid(gpu): gpu for gpu in listed if gpu.startswith(("GPU-", "MIG-"))}
         renamed = [gpu for gpu in self.corrupt_gpus if gpu not in listed and gpu_uuid(gpu) in names]
         for gpu in renamed:
             self.mark_corrupt(names[gpu_uuid(gpu)], self.barred.pop(gpu))
