@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
+from vllm.lora.layers import BaseLayerWithLoRA
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon import patches
@@ -65,6 +66,18 @@ def apply_activation_scales(layer: RoutedExperts, scales: ActivationScales) -> c
     if not scales:
         return contextlib.nullcontext()
     return override_attrs(layer.moe_config.moe_parallel_config, enable_eplb=False)
+
+
+@contextlib.contextmanager
+def hide_lora_layers(model: torch.nn.Module) -> Iterator[None]:
+    """Unwrap the adapted layers. If there are any, some models look for their experts in a LoRA wrapper too."""
+    with contextlib.ExitStack() as stack:
+        for parent in list(model.modules()):
+            children = parent._modules.items()
+            adapted = {name: layer.base_layer for name, layer in children if isinstance(layer, BaseLayerWithLoRA)}
+            if adapted:
+                stack.enter_context(override_attrs(parent, **adapted))
+        yield
 
 
 @contextlib.contextmanager

@@ -36,7 +36,12 @@ from elastic_daemon.rank.experts.checkpoint import (
     split_fused_experts,
 )
 from elastic_daemon.rank.experts.exchange import describe_exchange_format
-from elastic_daemon.rank.experts.loader_hooks import ActivationScales, apply_activation_scales, redirect_expert_loads
+from elastic_daemon.rank.experts.loader_hooks import (
+    ActivationScales,
+    apply_activation_scales,
+    hide_lora_layers,
+    redirect_expert_loads,
+)
 from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.vllm_compat.overrides import override_attrs
 
@@ -221,7 +226,11 @@ class ExpertSlots:
     def load_by_model(self, index: int, tensors: NamedTensors, scratch: RoutedExperts, rows: Mapping[int, int]) -> None:
         """Load `tensors` with the model's own code, while `scratch` replaces MoE layer `index`."""
         source = self._sources[index]
-        with override_attrs(source.runner, routed_experts=scratch), redirect_expert_loads(scratch, rows):
+        with (
+            hide_lora_layers(source.model),
+            override_attrs(source.runner, routed_experts=scratch),
+            redirect_expert_loads(scratch, rows),
+        ):
             source.model.load_weights(split_fused_experts(source.model, tensors))
 
     def build_with_loader(

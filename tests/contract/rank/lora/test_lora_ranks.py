@@ -28,7 +28,7 @@ UNADAPTABLE = ("cohere2_moe", "mimo_v2", "step3p5")
 COMPARED = (
     [f"{name}:2" for name, family in FAMILIES.items() if not family.refused and name not in UNADAPTABLE]
     if "ALL_FAMILIES" in os.environ
-    else ["glm4_moe:2", *CUSTOM_SHARDED]
+    else ["deepseek_v3:2", "glm4_moe:2", *CUSTOM_SHARDED]
 )
 COMPARED.append(f"{BUNDLED}:4")  # its KV heads are replicated across shards
 
