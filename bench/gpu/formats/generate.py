@@ -17,10 +17,11 @@ from vllm.config import set_current_vllm_config
 from vllm.engine.arg_utils import EngineArgs
 from vllm.model_executor.layers.rotary_embedding.base import RotaryEmbedding
 from vllm.platforms import current_platform
-from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
+from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest, FinishReason
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
+from bench.gpu.formats.integrity import IntegrityChecks
 from elastic_daemon import patches
 from elastic_daemon.patches.cpu import rotary_per_head
 from elastic_daemon.placement import initial
@@ -74,7 +75,10 @@ def generate_stock(model: str, dtype: str, moe_backend: str = "auto") -> dict[st
 def generate_after_recovery(
     model: str, dtype: str, moe_backend: str = "auto", *, experimental: bool = False
 ) -> dict[str, Any]:
-    """Like `generate_stock`, for a rank of a group of two that reloads half of its experts and then serves alone."""
+    """Like `generate_stock`, for a rank of a group of two that reloads half of its experts and then serves alone.
+
+    Its integrity checks must stay clean. `audited` says whether the audit includes an expert.
+    """
     flags = ["--dtype", dtype, "--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--moe-backend", moe_backend]
     flags += ["--max-model-len", str(MAX_MODEL_LEN), "--max-num-seqs", str(MAX_NUM_SEQS)]
     if DEVICE != "cpu":
@@ -83,7 +87,8 @@ def generate_after_recovery(
         flags += ["--attention-backend", CPU_MLA_BACKEND]
     deployment = build_deployment(["--model", model, *flags], 2, 1, DEVICE, experimental=experimental)
     with tempfile.TemporaryDirectory() as scratch:
-        config = build_rank_config(deployment.config, RankPlan(1, (0, 1), deployment.slots, scratch))
+        plan = RankPlan(1, (0, 1), deployment.slots, scratch, integrity_checks=True)
+        config = build_rank_config(deployment.config, plan)
         core = EngineCore(config, LocalExecutor, False)
         worker: Any = get_driver_worker(core.model_executor)
         runner, slots = worker.model_runner, worker.model_runner.expert_slots
@@ -95,6 +100,7 @@ def generate_after_recovery(
             verify_experts(config, LocalExperts(layers, slots, worker.get_expert_map(), deployment.slots))
             assert slots.hash_slots() == before
         worker.prepare_expert_loads()
+        checks = IntegrityChecks(worker)
         placement = initial(deployment.experts, len(layers), [1], deployment.slots)
         lost = []
         for layer, row in enumerate(placement.columns[1]):
@@ -114,7 +120,11 @@ def generate_after_recovery(
                 "without_loaders": plans[PermutationLoadPlan],
                 "by_calls": plans[ReplayLoadPlan],
             }
-            return {"kernel": _moe_kernel_name(core), **counts, "wrong": len(wrong), "said": _generate(core)}
+            said = _generate(core)
+        checks.assert_clean()
+        checks.assert_finds_flipped_bits()
+        audited = checks.audit.has_expert
+        return {"kernel": _moe_kernel_name(core), **counts, "wrong": len(wrong), "audited": audited, "said": said}
 
 
 def _moe_kernel_name(core: EngineCore) -> str:
@@ -141,6 +151,7 @@ def tokens_with_logprobs(step: EngineCoreOutputs) -> Iterator[tuple[str, list[li
     """Yield each request id of a step with its new (token, logprob) pairs. All requests must have logprobs enabled."""
     packed = getattr(step, "packed_logprobs", None)  # since vLLM 0.36
     for index, output in enumerate(step.outputs):
+        assert output.finish_reason != FinishReason.ERROR, output.stop_reason
         logprobs = output.new_logprobs if packed is None else packed.slice_request(index)
         sampled = logprobs.logprobs[:, 0].tolist()
         yield output.request_id, [list(pair) for pair in zip(output.new_token_ids, sampled, strict=True)]

@@ -18,6 +18,7 @@ from tests.chaos.kv_cache import nixl_flags
 from tests.contract.models.multimodal_prompts import LENGTH, READERS, SAMPLING
 from tests.e2e.cluster import Cluster, Trigger, assert_same, run_streams
 from tests.e2e.disaggregated import LOOPBACK, require_nixl
+from tests.e2e.metrics import metric_total
 from tests.support import fork_server
 from tests.support.lora_adapters import write_adapter_for_layers
 from tests.support.messages import words_in
@@ -96,6 +97,10 @@ def test_tensor_parallel_ranks_match_stock_through_a_kill(models, family, socket
         assert run.active() == [1]
         assert replayed(run)
         assert not run.logged("compiled_while_serving")
+        # The encoders have run, and must not have changed a checked tensor. The first pass may have begun before that.
+        passes = functools.partial(metric_total, run.url, "elastic_integrity_checks_total")
+        needed = passes() + 2
+        run.wait_for(lambda: passes() >= needed)
 
 
 @pytest.mark.ci

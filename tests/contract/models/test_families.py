@@ -39,6 +39,7 @@ def test_reloaded_experts_match_stock_vllm(answers: dict[str, Any], family: str)
     assert "error" not in recovered, recovered
     assert recovered["lost"] > 0
     assert recovered["wrong"] == 0
+    assert recovered["audited"]
     assert recovered["by_calls"] == recovered["lost"]
     for want, got in zip(stock, recovered["said"], strict=True):
         assert [token for token, _ in got] == [token for token, _ in want]

@@ -41,7 +41,7 @@ def shuffled(process, column, shard, shards):
 def serve(model, scratch, place, rank, shard, shards):
     store = connect_store(place)
     process = Shard(model, scratch, store, rank, shard, shards, FLAGS)
-    process.worker.prepare_expert_loads()
+    checks = process.start_checks()
     process.await_others(RANKS * shards)
     whole = process.placement(tuple(range(RANKS)))
     halves = {one: np.where(column % RANKS == one, column, EMPTY) for one, column in whole.columns.items()}
@@ -56,6 +56,7 @@ def serve(model, scratch, place, rank, shard, shards):
     for prompt, said in zip(asked(rank), together, strict=True):
         beginning = [token for token, _ in said[:TAKEN_OVER_AT]]
         alone += generate(process.core, [prompt + beginning], len(said) - TAKEN_OVER_AT)
+    checks.assert_clean()
     return {"together": together, "alone": alone}
 
 

@@ -3,7 +3,8 @@
 Steps are aborted as late as possible, with the maximum in flight, and produce NaN logits and KV cache entries, as after
 an aborted collective. With flags, the rank is built as one that may get peers.
 
-It prints one JSON object with the tokens of each prompt, without and with aborts.
+It prints one JSON object with the tokens of each prompt, without and with aborts. It fails if an
+integrity check raises an alarm.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from vllm.platforms import current_platform
 from vllm.sampling_params import RequestOutputKind, SamplingParams
 from vllm.v1.engine.llm_engine import LLMEngine
 
+from bench.gpu.formats.integrity import IntegrityChecks
 from elastic_daemon.cli.drill.load import make_prompts
 from elastic_daemon.rank.worker.abort_cleanup import KVBlockSanitizer
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
@@ -40,9 +43,9 @@ def make_engine(scratch: str, *flags: str) -> Any:
     deployment = build_deployment(
         ["--model", str(BUNDLED_MODEL), *FLAGS, *flags], 1, 0, device, max_ranks=2 if flags else 1, experimental=True
     )
-    config = build_rank_config(deployment.config, RankPlan(0, (0,), deployment.slots, scratch))
+    config = build_rank_config(deployment.config, RankPlan(0, (0,), deployment.slots, scratch, integrity_checks=True))
     engine = LLMEngine(config, LocalExecutor, log_stats=False)
-    if device == "cpu":  # as the GPU worker does
+    if device == "cpu" and not VLLM.has_runner_v1:  # as the GPU worker does
         core = engine.engine_core.engine_core
         core.scheduler._needs_block_sanitizing = True
         runner = get_driver_worker(core.model_executor).model_runner
@@ -93,8 +96,14 @@ def tokens(engine: Any, *, disturbed: bool) -> list[list[int]]:
 
 def main(scratch: str, *flags: str) -> None:
     engine = make_engine(scratch, *flags)
+    worker = get_driver_worker(engine.engine_core.engine_core.model_executor)
+    worker.verify_step()
+    checks = IntegrityChecks(worker)
     with torch.inference_mode():
-        print(json.dumps({"undisturbed": tokens(engine, disturbed=False), "aborted": tokens(engine, disturbed=True)}))
+        report = {"undisturbed": tokens(engine, disturbed=False), "aborted": tokens(engine, disturbed=True)}
+    checks.assert_clean()
+    checks.assert_finds_flipped_bits()
+    print(json.dumps(report))
 
 
 if __name__ == "__main__":

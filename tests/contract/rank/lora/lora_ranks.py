@@ -96,9 +96,14 @@ def write_adapters(model: str, scratch: Path, rendezvous: Any, shards: int) -> d
 
 def serve(model: str, scratch: Path, rendezvous: Any, rank: int, shard: int, shards: int) -> list[Outputs]:
     process = Shard(model, scratch, connect_store(rendezvous), rank, shard, shards, adapter_flags(model))
+    checks = process.start_checks()
     process.await_others(RANKS * shards)
     process.join(2, tuple(range(RANKS)))
-    return [generate(process.core, prompts(rank), adapters=PROMPT_ADAPTERS)]
+    outputs = generate(process.core, prompts(rank), adapters=PROMPT_ADAPTERS)
+    checks.assert_clean()
+    if rank == shard == 0:
+        checks.assert_finds_flipped_bits()
+    return [outputs]
 
 
 def start_refused(model: str, scratch: Path, rendezvous: Any, shards: int) -> None:

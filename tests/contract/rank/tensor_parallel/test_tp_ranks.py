@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from vllm.config import CUDAGraphMode
 
+from elastic_daemon.controller.audit_vote import audits_agree
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.tensor_parallel import (
@@ -90,6 +91,13 @@ def test_rank_without_peers_matches_without_sequence_parallelism(answers: dict[s
     for process in result["lone"]:
         for output, expected in zip(process["outputs"], result["stock"], strict=True):
             assert_same(output, expected, 1e-4 if dtype(family) == "float32" else ROUNDING)
+
+
+@pytest.mark.parametrize("family", COMPARED)
+def test_audits_agree_across_shards_and_groups(answers: dict[str, Any], family: str) -> None:
+    result = answers[f"{family}:{SHARDS}"]
+    first, *others = (process["audit"] for process in (*result["survivors"], *result["lone"]))
+    assert all(len(other) == len(first) and audits_agree(first, other) for other in others)
 
 
 def test_torch_compiles_nothing_while_serving(answers: dict[str, Any]) -> None:

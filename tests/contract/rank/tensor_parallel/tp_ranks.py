@@ -11,6 +11,8 @@ It prints one JSON line for each argument (`asked`):
   (`peer_fault`), how long after the fence it was raised (`freed_s`), and, for the bundled model, how many functions
   torch compiled during steps (`compiled`).
 - `lone`: for each shard of a rank that never has peers, its outputs (`said`), and whether it uses `sequence_parallel`.
+
+Survivors and lone shards also report their `audit`, and fail if an integrity check raises an alarm.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -38,6 +41,7 @@ from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from bench.gpu.formats.generate import CPU_MLA_BACKEND, DEVICE, patch_stock_for_cpu, tokens_with_logprobs
+from bench.gpu.formats.integrity import IntegrityChecks
 from elastic_daemon.placement import Placement, initial
 from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import find_peer_lost
@@ -171,11 +175,19 @@ class Shard:
         deployment = build_deployment(flags, ranks, ranks - 1, DEVICE, ranks * shards, experimental=DEVICE != "cpu")
         members, adapters = tuple(range(ranks)), deployment.adapters
         plan = RankPlan(rank, members, deployment.slots, str(scratch), adapters=adapters, shard=shard, shards=shards)
+        plan = replace(plan, integrity_checks=True)
         self.core: Any = EngineCore(build_rank_config(deployment.config, plan), LocalExecutor, False)
         self.worker = get_driver_worker(self.core.model_executor)
         self._rank, self._store, self._fence = rank, store, FenceWord(scratch / "fence")
         self._deployment = deployment
         self.fenced = 0.0
+
+    def start_checks(self) -> IntegrityChecks:
+        """Finish the startup as an engine core does."""
+        if DEVICE == "cpu":
+            self.worker.verify_step()
+        self.worker.prepare_expert_loads()
+        return IntegrityChecks(self.worker)
 
     def await_others(self, processes: int) -> None:
         """Wait until `processes` are built. A group only waits 2 s for its members, and a busy machine is slower."""
@@ -211,13 +223,13 @@ class Shard:
 def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: int) -> dict[str, Any]:
     torch._dynamo.config.disable = Path(model).name != BUNDLED  # it takes seconds
     process = Shard(model, scratch, connect_store(place), rank, shard, shards)
+    checks = process.start_checks()
     process.await_others(RANKS * shards)
-    if DEVICE == "cpu":
-        process.worker.verify_step()
     compiled = counters["stats"]["unique_graphs"]
     process.join(1, tuple(range(RANKS)))
     result: dict[str, Any] = {"together": generate(process.core, prompts(rank))}
     process.worker.execute_dummy_batch()
+    checks.assert_clean()
     result["compiled"] = counters["stats"]["unique_graphs"] - compiled
     result_file = scratch / f"output-{rank}-{shard}"
     result_file.with_suffix(".new").write_text(json.dumps(result["together"]))
@@ -233,17 +245,22 @@ def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: 
     process.leave()
     process.join(2, (rank,))
     result["alone"] = [generate(process.core, prompts(other)) for other in range(RANKS)]
-    return result
+    checks.assert_clean()
+    return result | {"audit": checks.first_audit}
 
 
 def serve_alone(model: str, scratch: Path, place: Any, shard: int, shards: int) -> dict[str, Any]:
     torch._dynamo.config.disable = True
     process = Shard(model, scratch, connect_store(place), 0, shard, shards, ranks=1)
+    checks = process.start_checks()
     process.await_others((RANKS + 1) * shards)
     process.join(3, (0,))
     layers = process.worker.model_runner._moe_model.moe_layers
+    outputs = [generate(process.core, prompts(rank)) for rank in range(RANKS)]
+    checks.assert_clean()
     return {
-        "outputs": [generate(process.core, prompts(rank)) for rank in range(RANKS)],
+        "outputs": outputs,
+        "audit": checks.first_audit,
         "sequence_parallel": any(layer.moe_config.sp_size > 1 for layer in layers),
     }
 

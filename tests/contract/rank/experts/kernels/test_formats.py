@@ -43,6 +43,7 @@ def test_recovered_rank_matches_stock_vllm(reports: dict[str, Any], name: str) -
     assert reports[name]["ok"], reports[name]
     assert reports[name]["stock"]["kernel"] == reports[name]["recovered"]["kernel"]
     assert reports[name]["tokens"] > 0
+    assert reports[name]["recovered"]["audited"]
 
 
 @pytest.mark.parametrize("name", SELECTED_FORMATS)
