@@ -50,7 +50,7 @@ def cluster(shared: Cluster) -> Cluster:
     [
         pytest.param("nan", "expert", True, marks=pytest.mark.newer_vllm),
         pytest.param("nan", "expert", False, marks=slow),
-        pytest.param("nan", "dense", True, marks=[slow, pytest.mark.ci]),
+        ("nan", "dense", True),
         pytest.param("finite", "expert", False, marks=slow),
         pytest.param("finite", "dense", True, marks=slow),
         pytest.param("bit", "expert", True, marks=slow),
@@ -111,8 +111,6 @@ def test_intact_rank_drops_its_prefix_cache(cluster: Cluster) -> None:
     assert_same(run_streams(cluster, [long_prompt(0)], 8, rank=0, cache_salt=salt), reference)
 
 
-@slow
-@pytest.mark.ci
 def test_moved_request_gets_no_damaged_blocks_from_the_kv_pool(cluster: Cluster) -> None:
     reference, salt = cache_damaged_blocks(cluster, 60)
     before = moved_tokens(cluster)["restored"]
@@ -120,8 +118,6 @@ def test_moved_request_gets_no_damaged_blocks_from_the_kv_pool(cluster: Cluster)
     cluster.wait_for(lambda: moved_tokens(cluster)["restored"] - before > 0.8 * PROMPT_TOKENS, 10)
 
 
-@slow
-@pytest.mark.ci
 def test_repeat_excludes_the_gpu_until_it_is_released(cluster: Cluster) -> None:
     gpu = cluster.health()["ranks"][2]["gpu"]
     with under_load(cluster):
