@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -65,7 +64,7 @@ class LogitsGuard:
         sums, self._in_step = self._sums, False
         if isinstance(output, ModelRunnerOutput):
             return self._check(output, sums, num_draft_tokens)
-        return _CheckedOutput(output, partial(self._check, sums=sums, num_draft_tokens=num_draft_tokens))
+        return _CheckedOutput(output, lambda ready: self._check(ready, sums, num_draft_tokens))
 
     def _check(
         self, output: ModelRunnerOutput, sums: torch.Tensor | None, num_draft_tokens: Sequence[int] | None

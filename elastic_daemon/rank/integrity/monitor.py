@@ -25,6 +25,7 @@ from elastic_daemon.wire.rank_messages import FromRank
 log = structlog.get_logger(__name__)
 
 MIN_REQUESTED_SLICE_S: Final = 0.01  # between longer steps, a requested check takes half of the time
+LOOK_INTERVAL_S: Final = 0.05  # between syncs; a look at the schedule after every short step would cost 0.3%
 MIN_READ_BYTES_PER_S: Final = 5e8  # a contended core
 MAX_NAMED_TENSORS: Final = 8
 MAX_UNCONFIRMED_MISMATCHES: Final = 3
@@ -78,7 +79,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
         self._num_unconfirmed, self._last_good_at = 0, time.time()
         self._instruction: p.CheckIntegrity | None = None
         self._num_requests = 0  # shards use this count, because a new supervisor may reuse a serial
-        self._last_requested_at = 0.0
+        self._last_requested_at = self._next_look_at = 0.0
         self._num_findings = 0
         self._finding: p.RankCorrupted | None = None  # until it is repaired
 
@@ -104,7 +105,11 @@ class IntegrityMonitor(NullIntegrityMonitor):
 
     def after_step(self, group_due: Due | None) -> None:
         """Run the work that is due on any rank. `group_due` is None after a step without a data-parallel sync."""
-        self._run(self._checker.pacer.get_overdue(self._clock()) if group_due is None else group_due)
+        if group_due is not None:
+            self._run(group_due)
+        elif self._instruction is not None or self._clock() >= self._next_look_at:
+            self._next_look_at = self._clock() + LOOK_INTERVAL_S
+            self._run(self._checker.pacer.get_overdue(self._clock()))
 
     def run_idle(self) -> bool:
         """Run the work that is due on an idle, parked or standby rank. Return True if there is more to do at once."""
