@@ -85,11 +85,10 @@ async def run_with_both(
     body: Callable[[Mapping[bool, DaemonHandle]], Awaitable[None]],
     flags: Mapping[bool, Sequence[str]],
 ) -> None:
-    """Like `run_with_daemon`, for two daemons. The keys say whether the feature is on."""
+    """Like `run_with_daemon`, for two daemons. They start in the order of `flags`, whose key is True for "on"."""
+    first, second = flags
 
-    async def with_first(on: DaemonHandle) -> None:
-        await run_with_daemon(
-            report, f"without {feature}", ranks, lambda off: body({True: on, False: off}), flags[False]
-        )
+    async def run(on: bool, then: Callable[[DaemonHandle], Awaitable[None]]) -> None:
+        await run_with_daemon(report, f"{'with' if on else 'without'} {feature}", ranks, then, flags[on])
 
-    await run_with_daemon(report, f"with {feature}", ranks, with_first, flags[True])
+    await run(first, lambda one: run(second, lambda other: body({first: one, second: other})))
