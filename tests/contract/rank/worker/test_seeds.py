@@ -80,7 +80,8 @@ class Runner(ElasticRunnerV1, Stock):
         self.discard_request_mask = SimpleNamespace(np=np.array([False, True, True, False, True, True]))
 
     def admit(self, name: str, params: SamplingParams) -> Any:
-        scheduled = SimpleNamespace(scheduled_new_reqs=[SimpleNamespace(req_id=name, params=params)])
+        new = [SimpleNamespace(req_id=name, params=params)]
+        scheduled = SimpleNamespace(scheduled_new_reqs=new, new_block_ids_to_zero=None)
         assert self._update_states(scheduled) == "corrections"
         return self.requests[name]
 
