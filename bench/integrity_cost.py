@@ -161,7 +161,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("integrity_cost", __doc__)
     parser.add_argument("--model", default=str(BUNDLED_MODEL), help="default: the bundled model")
     add_count(parser, "--ranks", 2, "ranks of each daemon")
-    add_count(parser, "--pairs", 8, "pairs of daemons")
+    add_count(parser, "--pairs", 12, "pairs of daemons")
     add_float(parser, "--seconds", 20.0, "duration of each pair's alternating rounds")
     add_count(parser, "--passes", 6, "passes over which the checks' share is measured")
     add_serve_args(parser, "extra flags for `elastic-daemon serve`; the guard is timed without them")
