@@ -44,7 +44,6 @@ class LeaderElection:
         self._deposition_reason: str | None = None
         self._highest_term = 0
         self._observation: Observation | None = None
-        self._campaigning = True
         self._redirecting = False
         self._clients_pod: str | None = None  # the standby that has the clients' label alone
         self._releasing = False
@@ -71,9 +70,6 @@ class LeaderElection:
         assert self._deposition_reason is not None
         return self._deposition_reason
 
-    def stop_campaigning(self) -> None:
-        self._campaigning = False
-
     async def redirect_clients(self) -> bool:
         """Move the clients' label to a ready standby. Return False if there is none, or the API server is away.
 
@@ -86,7 +82,7 @@ class LeaderElection:
 
     async def release(self) -> None:
         """Free the Lease if this head holds it. If that fails, it expires. A standby may have just acquired it."""
-        self._campaigning, self._releasing = False, True
+        self._releasing = True
         await self._step_with_retries()
 
     async def aclose(self) -> None:
@@ -133,7 +129,7 @@ class LeaderElection:
         lease = await self._read_lease(pods)
         self._observation = decisions.observe(self._observation, lease, asyncio.get_running_loop().time())
         claim = decisions.campaign(self._identity, self._observation, pods, self._highest_term)
-        if claim is None or not self._campaigning:
+        if claim is None or self._releasing:
             return await self._apply(decisions.plan_standby_patches(self._pod, lease, pods))
         claim = await self._client.write_lease(self._name, claim)
         assert claim.uid is not None

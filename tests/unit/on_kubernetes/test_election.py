@@ -165,7 +165,7 @@ async def clients_stay_without_an_available_standby(world):
     world.change_pod("b", ready=False)
     world.change_pod("c", terminating=True)
     for standby in standbys:
-        standby.election.stop_campaigning()
+        await standby.election.release()
     assert not await leader.election.redirect_clients()
     assert world.is_led_by(leader)
     await leader.election.release()
