@@ -32,13 +32,17 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StockServer]:
 
 def test_steps_are_aborted_while_remote_blocks_are_read(server: StockServer, socket_dir: Path) -> None:
     """Links break repeatedly, and no rank dies."""
-    tasks = long_tasks(24)
+    tasks, batch_size = long_tasks(120), 24
     fault = {"ELASTIC_FAULT_LINKS": json.dumps({"rank": 1, "every_s": 0.2, "after_steps": 6})}
     options = ("--data-parallel-size", "2", *BLOCKS, *nixl_flags("kv_consumer"))
     with Cluster(socket_dir / "run", *options, env={**LOOPBACK, **fault}) as cluster:
-        assert_same(stream_prefilled(server.url, cluster.url, [task.prompt for task in tasks], OUTPUT_TOKENS), tasks)
+        # A fast machine needs more batches. They differ, because cached blocks are not read again.
+        while len(cluster.events("recovery_done")) < 5:
+            assert tasks, "the links do not break"
+            batch, tasks = tasks[:batch_size], tasks[batch_size:]
+            prompts = [task.prompt for task in batch]
+            assert_same(stream_prefilled(server.url, cluster.url, prompts, OUTPUT_TOKENS), batch)
         assert external_cache_hits(cluster.url) > 0
-        assert len(cluster.events("recovery_done")) >= 5
         assert not cluster.events("rank_excluded")
 
 

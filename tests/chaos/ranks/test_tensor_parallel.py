@@ -119,10 +119,10 @@ def test_links_break_repeatedly(tmp_path: Path) -> None:
     options = (*OPTIONS, "--data-parallel-size", "2")
     with Cluster(tmp_path / "run", *options, env={"ELASTIC_FAULT_LINKS": json.dumps(fault)}) as cluster:
         before = cluster.health()
-        for _ in range(2):
+        deadline = time.monotonic() + 120
+        while (after := cluster.health())["epoch"] < before["epoch"] + 3:  # a fast machine needs more rounds
+            assert time.monotonic() < deadline, "the links do not break"
             assert_correct_output(cluster)
-        after = cluster.health()
-        assert after["epoch"] > before["epoch"] + 1
         assert [row["pids"] for row in after["ranks"]] == [row["pids"] for row in before["ranks"]]
         cluster.verify_experts()
 
