@@ -244,6 +244,7 @@ def test_front_end_crash_keeps_the_ranks(cluster: Cluster) -> None:
     responded = []
 
     def kill() -> None:
+        cluster.wait_for(lambda: cluster.health()["in_flight"] == len(PROMPTS))  # the count is reported periodically
         with cluster.without_front_end():
             responded.append(httpx.get(f"{cluster.url}/health").json()["status"])
 

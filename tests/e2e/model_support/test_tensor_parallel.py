@@ -96,13 +96,11 @@ def test_single_rank_continues_on_its_remaining_gpus(checkpoint_cache, tmp_path:
     ):
         alone.wait_for_watchdog(shards)
         reference = run_streams(alone)
-
-        def lose() -> None:
-            sim.lose(1)
-            alone.wait_for(lambda: "gpu_lost" in alone.health()["reason"])
-            os.kill(processes(alone, 0, shards)[TP_WORKER], signal.SIGKILL)  # as the real driver would
-
-        assert_same(run_streams(alone, during=lose), reference)
+        worker = processes(alone, 0, shards)[TP_WORKER]
+        sim.lose(1)  # before the streams, which may be shorter than the watchdog's poll interval
+        alone.wait_for(lambda: "gpu_lost" in alone.health()["reason"])
+        # The real driver would kill the worker.
+        assert_same(run_streams(alone, during=lambda: os.kill(worker, signal.SIGKILL)), reference)
         assert alone.health()["status"] == "degraded"
         without_gpu = alone.health()["reason"]
         assert sorted(numbers_in(without_gpu)) == [0, 0, shards - 1, shards]
@@ -115,5 +113,4 @@ def test_single_rank_continues_on_its_remaining_gpus(checkpoint_cache, tmp_path:
                 assert client.post("/ranks/0/release", json={}).status_code == 200
 
         assert_same(run_streams(alone, during=release), reference)
-        assert alone.health()["status"] == "ok"
-        assert len(alone.health()["ranks"][0]["gpus"]) == shards
+        assert len(alone.wait_until_ok()["ranks"][0]["gpus"]) == shards
