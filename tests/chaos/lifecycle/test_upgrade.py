@@ -13,7 +13,7 @@ import pytest
 
 from elastic_daemon import __version__
 from tests.e2e.agent import Agent
-from tests.e2e.cluster import Cluster, assert_correct_output
+from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 from tests.support import fork_server
 from tests.support.certificates import make_hosts_key
 from tests.support.documents import ROOT
@@ -56,9 +56,8 @@ def test_upgrade_is_invisible_to_clients(cluster: Cluster) -> None:
     before = cluster.supervisor_pid
     pool = cluster.runtime_dir / "scratch" / "kv-pool"
     segments = set(pool.glob("*.kv"))
-    results: list[tuple[int, str]] = []
-    assert_correct_output(cluster, during=lambda: results.append(upgrade(cluster)))
-    [(status, output)] = results
+    with under_load(cluster):
+        status, output = upgrade(cluster)
     assert status == 0 and __version__ in output and len(output.splitlines()) == 1
     cluster.wait_for(lambda: [event["version"] for event in cluster.events("supervisor_replaced")] == [__version__])
     after = cluster.supervisor_pid
