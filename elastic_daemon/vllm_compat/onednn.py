@@ -1,7 +1,7 @@
 """Finds the packed weights of a linear layer on CPU, which vLLM keeps only inside a oneDNN handler.
 
 Neither library exports their address, so it is read from the C++ objects. That is done only if the same procedure finds
-a known matrix, and pointers are followed in a system call, which returns an error where this process would crash.
+known matrices, and pointers are followed in a system call, which returns an error where this process would crash.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import functools
 import inspect
 import math
 import os
+import secrets
 import struct
 from types import ModuleType
 from typing import Any
@@ -29,6 +30,7 @@ DNNL_ARG_WEIGHTS = 33
 MAX_ARGUMENTS = 16
 ELEMENT_BYTES = {1: 2, 2: 2, 3: 4, 5: 1}  # by dnnl_data_type_t: f16, bf16, f32, s8
 ROW_BYTES = 1024
+PROBE_ROWS = (30, 100, 170, 240)
 
 
 def is_handler(value: object) -> bool:
@@ -43,10 +45,19 @@ def get_packed_weights(handler: Handler) -> torch.Tensor | None:
 
 @functools.cache
 def _is_layout_known(ops: ModuleType) -> bool:
-    weight = torch.arange(1, 7001, dtype=torch.float32, device="cpu").view(100, 70)
-    if (found := _find_weights(ops.create_onednn_mm(weight.t()))) is None:
-        return False
-    return bool(torch.isin(weight, found.view(torch.float32)).all())
+    # A wrong offset may yield a stale pointer, which can be right by chance, but hardly for several live handlers.
+    probes = [_create_probe(ops, rows) for rows in PROBE_ROWS]
+    return all(
+        (found := _find_weights(handler)) is not None and torch.isin(negated, -found.view(torch.float32)).all()
+        for handler, negated in probes
+    )
+
+
+def _create_probe(ops: ModuleType, rows: int) -> tuple[Handler, torch.Tensor]:
+    """Return a handler that has the only copy of its weights, and their negation."""
+    start = 1 + secrets.randbelow(1 << 23)  # exact in float32
+    weight = torch.arange(start, start + rows * 70, dtype=torch.float32, device="cpu").view(rows, 70)
+    return ops.create_onednn_mm(weight.t()), weight.neg_()
 
 
 def _find_weights(handler: Handler) -> torch.Tensor | None:
