@@ -55,7 +55,8 @@ def test_unreapable_tp_worker_does_not_block_a_restart(cluster: Cluster) -> None
     core, worker = cluster.health()["ranks"][0]["pids"]
     with proc.killed_but_unreapable(worker):
         cluster.wait_for(lambda: cluster.health()["status"] == "ok" and cluster.pid(0) != core, 60)
-        assert [event["pid"] for event in cluster.logged("process_stuck")] == [worker]
+        stuck = cluster.wait_for(lambda: cluster.logged("process_stuck"))  # the restart can be faster than the timeout
+        assert [event["pid"] for event in stuck] == [worker]
         assert_correct_output(cluster)
     cluster.kill(0)
     cluster.wait_for(lambda: proc.state(worker) == "" and len(cluster.events("rank_excluded")) == 2)
