@@ -113,4 +113,5 @@ def test_single_rank_continues_on_its_remaining_gpus(checkpoint_cache, tmp_path:
                 assert client.post("/ranks/0/release", json={}).status_code == 200
 
         assert_same(run_streams(alone, during=release), reference)
-        assert len(alone.wait_until_ok()["ranks"][0]["gpus"]) == shards
+        assert alone.health()["status"] == "ok"
+        assert len(alone.health()["ranks"][0]["gpus"]) == shards
