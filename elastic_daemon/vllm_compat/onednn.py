@@ -57,7 +57,8 @@ def _create_probe(ops: ModuleType, rows: int) -> tuple[Handler, torch.Tensor]:
     """Return a handler that has the only copy of its weights, and their negation."""
     start = 1 + secrets.randbelow(1 << 23)  # exact in float32
     weight = torch.arange(start, start + rows * 70, dtype=torch.float32, device="cpu").view(rows, 70)
-    return ops.create_onednn_mm(weight.t()), weight.neg_()
+    handler = ops.create_onednn_mm(weight.t())
+    return handler, weight.neg_()  # in place, so that a stale pointer to the input finds other values
 
 
 def _find_weights(handler: Handler) -> torch.Tensor | None:
