@@ -14,8 +14,13 @@ HAS_ONEDNN = getattr(ops, "_supports_onednn", False)
 
 pytestmark = [pytest.mark.contract, pytest.mark.skipif(not HAS_ONEDNN, reason="needs vLLM's CPU build")]
 
+# Without it, vLLM keeps such weights as ordinary parameters and creates no handler.
+needs_bfloat16 = pytest.mark.skipif(
+    not torch.ops.mkldnn._is_mkldnn_bf16_supported(), reason="oneDNN has no bfloat16 kernel for this CPU"
+)
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+
+@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=needs_bfloat16)])
 @pytest.mark.parametrize("shape", [(1, 8), (16, 128), (100, 70), (64, 1), (1024, 1024), (3000, 520)])
 def test_view_has_every_weight_and_is_what_the_kernel_reads(dtype: torch.dtype, shape: tuple[int, int]) -> None:
     handler = ops.create_onednn_mm(torch.full(shape, 3, dtype=dtype).t())
