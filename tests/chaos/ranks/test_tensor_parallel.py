@@ -98,8 +98,9 @@ def test_xid_on_the_gpu_of_a_tp_worker_excludes_its_rank(cluster: Cluster) -> No
         cluster.wait_for_watchdog(4)
         rank = cluster.health()["ranks"][1]
         (bad,) = [gpu.index for gpu in sim.list() if gpu.uuid == rank["gpus"][1]]
-        assert_correct_output(cluster, during=lambda: sim.xid(bad, 79))
-    cluster.wait_for(lambda: cluster.last_shrink() and not proc.alive(rank["pids"]), 60)
+        with under_load(cluster):
+            sim.xid(bad, 79)
+            cluster.wait_for(lambda: cluster.last_shrink() and not proc.alive(rank["pids"]), 60)
     assert cluster.last_shrink()["ranks"] == [1]
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from elastic_daemon.process.exit_status import PROBE_TIMEOUT_REASON
 from elastic_daemon.supervisor.rank_link import make_exit_event
-from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
+from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output, under_load
 from watchdog.simulator import Simulator
 from watchdog.status import read_status
 
@@ -48,7 +48,9 @@ def test_rank_returns_on_a_replaced_gpu_and_on_one_released_from_quarantine(tmp_
         cluster.wait_for_watchdog(RANKS)
         gpus = [gpu.uuid for gpu in sim.list()]
 
-        assert_correct_output(cluster, during=lambda: sim.lose(1, listed=True))
+        with under_load(cluster):
+            sim.lose(1, listed=True)
+            cluster.wait_for(cluster.last_shrink)
         cluster.wait_for(lambda: cluster.health()["status"] == "degraded" and row(cluster, 1)["state"] == "excluded")
         starts = len(cluster.events("rank_starting"))
 

@@ -10,7 +10,15 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from tests.e2e.cluster import BUNDLED_COPY_FLAGS, TOKENS, Cluster, assert_correct_output, assert_same, run_streams
+from tests.e2e.cluster import (
+    BUNDLED_COPY_FLAGS,
+    TOKENS,
+    Cluster,
+    assert_correct_output,
+    assert_same,
+    run_streams,
+    under_load,
+)
 from tests.e2e.stock_tokens import stock_tokens
 from tests.support import proc
 from tests.support.messages import numbers_in
@@ -69,15 +77,16 @@ def test_killed_process_loses_its_rank_but_no_request(cluster: Cluster, rank: in
 @pytest.mark.slow
 @pytest.mark.ci
 def test_rank_with_a_lost_gpu_returns_on_a_spare(cluster: Cluster) -> None:
-    cluster.wait_until_ok()
+    cluster.reset()
     with Simulator.open(cluster.runtime_dir) as sim:
         cluster.wait_for_watchdog(5)
         first, second = (row["gpus"] for row in cluster.health()["ranks"])
         (spare,) = {gpu.uuid for gpu in sim.list()} - {*first, *second}
         assert len({*first, *second}) == 4
         bad = next(gpu.index for gpu in sim.list() if gpu.uuid == second[1])
-        assert_correct_output(cluster, during=lambda: sim.lose(bad))
-    assert cluster.health()["last_shrink"]["ranks"] == [1]
+        with under_load(cluster):  # one batch of streams may end before the watchdog's next poll
+            sim.lose(bad)
+            assert cluster.wait_for(cluster.last_shrink)["ranks"] == [1]
     cluster.wait_until_ok()
     assert [row["gpus"] for row in cluster.health()["ranks"]] == [first, [second[0], spare]]
     assert_correct_output(cluster)
