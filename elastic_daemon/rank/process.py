@@ -32,6 +32,7 @@ from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
 from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverExecutor
 from elastic_daemon.telemetry.logs import bind_process_fields, configure_logging
+from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.vllm_compat.error_messages import describe_kv_cache_too_small
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan, set_rank_plan
 from elastic_daemon.wire.control_client import ControlClient
@@ -98,7 +99,7 @@ def run_rank(config: VllmConfig, request: ForkRank) -> None:
         control.register(RankHello(rank, incarnation, lifeline))
         with report_failures(control, identity, is_device_fault):
             bind_to_gpu_numa_node(device, config.parallel_config)
-            counters = StreamCounters(device) if device.type == "cuda" else None
+            counters = StreamCounters(device) if is_accelerator(device) else None
             page = open_heartbeat_page(
                 request.heartbeat_dir, rank, incarnation, counters.map_page if counters is not None else None
             )

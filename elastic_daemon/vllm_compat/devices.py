@@ -28,6 +28,15 @@ NCCL_CHANNELS_PER_GPU = 32
 64. Under MPS the first processes would leave no SM for the last, and all would deadlock."""
 
 
+def is_accelerator(device: torch.device | str) -> bool:
+    """Return True if a device, or a device type, runs work asynchronously on streams and in its own memory.
+
+    A rank decides by this wherever it takes another path than on CPU, so that tests can run those paths on CPU tensors.
+    Only code that depends on the hardware itself, such as its kernels, speed or identity, looks at the device type.
+    """
+    return (device if isinstance(device, str) else device.type) != "cpu"
+
+
 def choose_device(uuid: str | None, index: int, visible: str | None) -> tuple[int, dict[str, str]]:
     """Return a rank's device index, and the variables to set before it initializes CUDA.
 

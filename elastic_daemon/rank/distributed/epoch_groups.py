@@ -22,6 +22,7 @@ from vllm.v1.worker.dp_utils import skip_dp_coordination
 from elastic_daemon.patches.exact_sums import partial_sums
 from elastic_daemon.rank.distributed.hierarchical import HierarchicalExchange
 from elastic_daemon.rank.distributed.host_group import CompletedWork, HostProcessGroup
+from elastic_daemon.vllm_compat.devices import is_accelerator
 
 NO_EXPERT = -1  # vLLM's expert id for padding tokens; kernels skip it
 TENSOR_ALIGNMENT = 512  # bytes, for tensors that share an allocation: kernels expect the alignment of torch's allocator
@@ -131,7 +132,7 @@ class EpochCommunicator:
 
     def _get_hierarchical(self, tensor: torch.Tensor) -> HierarchicalExchange | None:
         """Return the two-stage exchange for CPU tensors. NCCL's rings already enter each node only once."""
-        return self._group.hierarchical if tensor.is_cpu else None
+        return None if is_accelerator(tensor.device) else self._group.hierarchical
 
     def all_gatherv(self, tensors: list[torch.Tensor], counts: list[int]) -> list[torch.Tensor]:
         """Concatenate the rows of all ranks, for each of `tensors`. `counts` has each rank's rows, which may be 0."""
@@ -139,7 +140,7 @@ class EpochCommunicator:
             return list(tensors)  # all ranks take this branch, so none waits for a collective
         first, *others = tensors
         large = bool(others) and sum(counts) * math.prod(first.shape[1:]) * first.itemsize >= LARGE_GATHER_BYTES
-        if first.is_cuda and len(set(counts)) == 1:
+        if is_accelerator(first.device) and len(set(counts)) == 1:
             return self._gather_uniform(tensors, large)
         if large:
             return self._gather_packed([first], counts, prefill_output=False) + self._gather_packed(others, counts)
@@ -232,7 +233,7 @@ class EpochCommunicator:
 
     def all_reduce(self, tensor: torch.Tensor) -> torch.Tensor:
         if self.world_size > 1:
-            group = self._group.cpu_group if tensor.is_cpu else self._group.device_group
+            group = self._group.device_group if is_accelerator(tensor.device) else self._group.cpu_group
             group.allreduce([tensor]).wait()
         return tensor
 

@@ -50,6 +50,7 @@ from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracke
 from elastic_daemon.rank.integrity.logits_guard import get_non_finite_req_ids
 from elastic_daemon.rank.integrity.tainted_blocks import TaintedBlocks
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.resume_request import (
@@ -103,10 +104,9 @@ class ElasticScheduler(_Base):
             super().__init__(vllm_config, kv_cache_config, *args, **kwargs)
         self._worker_req_ids: set[str] = set()  # requests that the worker has state for
         self._in_flight_blocks: deque[set[int]] = deque()  # per step, oldest first: ownerless blocks that it writes
+        on_gpu = is_accelerator(self.vllm_config.device_config.device_type)
         # On CPU, an aborted step fails before it writes anything.
-        self._needs_block_sanitizing = (
-            self.vllm_config.device_config.device_type != "cpu" and not self.needs_kv_cache_zeroing
-        )
+        self._needs_block_sanitizing = on_gpu and not self.needs_kv_cache_zeroing
         self._dirty_block_ids: set[int] = set()  # may hold NaN from aborted steps; sanitized until a step completes
         self._tainted_blocks = TaintedBlocks(self.kv_cache_manager.block_pool)
         self._cache_generation: int | None = None  # until the first regroup
@@ -121,7 +121,7 @@ class ElasticScheduler(_Base):
             # Deferring would stall a full cache instead of preempting, and make a reset of the prefix cache fail.
             self.defer_block_free = False
         self._limits_prefills = self.scheduler_config.enable_chunked_prefill and (
-            self.vllm_config.device_config.device_type == "cpu" or (connector is not None and self._keeps_blocks)
+            not on_gpu or (connector is not None and self._keeps_blocks)
         )
         self._prefill_budget = PrefillBudget()
         self._recomputing_req_ids: set[str] = set()  # migrated, or restarted after an abort, and not caught up yet

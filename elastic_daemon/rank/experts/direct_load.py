@@ -37,6 +37,7 @@ from elastic_daemon.rank.experts.load_plans import (
 )
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment, group_by_layer
 from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.vllm_compat.rank_plan import verify_checkpoint_file
 from watchdog.system.threads import CallerRunsExecutor
 
@@ -96,7 +97,7 @@ class _PinnedBuffer:
 
     def __init__(self, memory: torch.Tensor, device: torch.device) -> None:
         self._memory, self._bytes = memory, memoryview(memory.numpy())
-        self._copied_event = torch.cuda.Event(blocking=True) if device.type == "cuda" else None
+        self._copied_event = torch.cuda.Event(blocking=True) if is_accelerator(device) else None
 
     def fill(self, reads: ReadList) -> set[str]:
         """Perform the reads, and return the paths that could not be read."""
@@ -135,7 +136,7 @@ class StagingReader:
         self._num_readers = min(MAX_READER_THREADS, cores, max(MIN_READER_THREADS, -(-cores // num_processes)))
         self._buffer_bytes = min(PINNED_BUFFER_BYTES, expert_bytes)
         memory = torch.empty(
-            NUM_PINNED_BUFFERS, self._buffer_bytes, dtype=torch.uint8, pin_memory=device.type == "cuda"
+            NUM_PINNED_BUFFERS, self._buffer_bytes, dtype=torch.uint8, pin_memory=is_accelerator(device)
         )
         self._buffers = [_PinnedBuffer(row, device) for row in memory]
         self._device = device
@@ -178,11 +179,11 @@ class DirectLoader:
         replays: Mapping[int, ReplayLoadPlan] = {}
         with contextlib.suppress(torch.OutOfMemoryError):  # needs memory for more experts than vLLM's loaders do
             permutations = build_permutation_plans(slots, _read_samples(slots, staging, samples))
-        if slots.device.type != "cpu" or slots.expert_bytes <= MAX_CPU_REPLAY_BYTES:
+        if is_accelerator(slots.device) or slots.expert_bytes <= MAX_CPU_REPLAY_BYTES:
             samples = [sample for sample in samples if sample.layer not in permutations]
             with contextlib.suppress(torch.OutOfMemoryError):
                 replays = build_replay_plans(slots, _read_samples(slots, staging, samples))
-        if slots.device.type == "cuda":
+        if is_accelerator(slots.device):
             torch.cuda.empty_cache()  # NCCL may need that memory
             # Leave two batches in torch's cache: after a rank dies, the driver is busy and slow to allocate.
             torch.empty(2 * BATCH_BYTES, dtype=torch.uint8, device=slots.device)

@@ -25,6 +25,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed
 from elastic_daemon.rank.experts.respread import gb_per_s
 from elastic_daemon.rank.experts.slots import ExpertSlots
+from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.wire.rank_messages import FromRank
 
 log = structlog.get_logger(__name__)
@@ -142,7 +143,8 @@ class HostCopyWriter:
             reference = None if checker is None else checker.experts[layer].values[slot].clone()
             staged.append(((layer, slot, expert), weights, reference))
             size += sum(tensor.nbytes for tensor in weights.values())
-        copied = torch.cuda.current_stream(expert_map.device).record_event() if expert_map.is_cuda else None
+        device = expert_map.device
+        copied = torch.cuda.current_stream(device).record_event() if is_accelerator(device) else None
         return _StagedBatch(self._epoch, tuple(staged), expert_map, copied, started, self._pending)
 
     def _run_writer(self) -> None:

@@ -19,6 +19,7 @@ from torch.distributed import ProcessGroup, ReduceOp
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.placement import IntArray
+from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.wire.rank_messages import FromRank, to_expert_map
 
 log = structlog.get_logger(__name__)
@@ -30,7 +31,7 @@ Stopwatch = Callable[[], float]  # waits for the device, and returns the elapsed
 
 def start_stopwatch(device: torch.device) -> Stopwatch:
     """Time the work enqueued from now on. With async scheduling, the host's clock would include the running step."""
-    if device.type != "cuda":
+    if not is_accelerator(device):
         started = time.monotonic()
         return lambda: time.monotonic() - started
     stream = torch.cuda.current_stream(device)

@@ -18,6 +18,7 @@ from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.respread import gb_per_s
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.devices import is_accelerator
 from watchdog.system.threads import CallerRunsExecutor
 
 log = structlog.get_logger(__name__)
@@ -69,7 +70,7 @@ def _load_from_host_copies(
 ) -> tuple[LoadStats, list[SlotAssignment]]:
     """Return the statistics and the slots whose copy was unusable."""
     started, written, unusable = time.monotonic(), 0, []
-    load = partial(_load_host_copies_on_cpu, slots) if slots.device.type == "cpu" else direct.load_from_host_copies
+    load = direct.load_from_host_copies if is_accelerator(slots.device) else partial(_load_host_copies_on_cpu, slots)
     for target, result in zip(assignments, load(copies, assignments), strict=True):
         if isinstance(result, HostCopyUnusable):
             unusable.append(target)
@@ -116,6 +117,6 @@ def _load_from_checkpoint(slots: ExpertSlots, direct: DirectLoader, assignments:
             if time.monotonic() >= deadline:
                 raise
         time.sleep(RETRY_INTERVAL_S)
-    if slots.device.type == "cuda":  # include the pending copies in the measured time
+    if is_accelerator(slots.device):  # include the pending copies in the measured time
         torch.cuda.current_stream(slots.device).synchronize()
     return LoadStats(sum(written.values()), time.monotonic() - started)

@@ -13,6 +13,7 @@ from vllm.model_executor.layers.logits_processor import LogitsProcessor
 from vllm.v1.outputs import AsyncModelRunnerOutput, ModelRunnerOutput
 
 from elastic_daemon import patches
+from elastic_daemon.vllm_compat.devices import is_accelerator
 
 
 class NonFiniteLogits(dict[str, int]):
@@ -51,7 +52,7 @@ class LogitsGuard:
         dtype = torch.float32 if logits.dtype is torch.float16 else None  # a sum in float16 would overflow
         if self._has_logits:
             logits += logits.sum(-1, keepdim=True, dtype=dtype) * 0  # a bad row becomes NaN, and so do its logprobs
-        elif not logits.is_cpu:
+        elif is_accelerator(logits.device):
             # On the step's stream, the copy arrives before the tokens. The runner clamps ids that come from NaN.
             self._sums = logits.sum(-1, dtype=dtype).to("cpu", non_blocking=True)
         elif not math.isfinite(logits.sum(dtype=dtype).item()):

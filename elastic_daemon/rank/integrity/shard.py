@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from elastic_daemon.rank.experts.respread import Stopwatch, start_stopwatch
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.pacing import Due, Pacer
 from elastic_daemon.rank.integrity.weights import Damage, WeightChecker
+from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 if TYPE_CHECKING:
@@ -96,10 +98,10 @@ class ShardChecker:
         audit = ArithmeticAudit.create(worker)
         weights = worker.start_weight_checks(audit.tensors)
         shard = get_rank_plan(worker.vllm_config).shard
-        timer = _start_cpu_timer if device.type == "cpu" else lambda: start_stopwatch(device)
+        timer = partial(start_stopwatch, device) if is_accelerator(device) else _start_cpu_timer
         costs = measure_costs(weights, audit, CALIBRATION_BYTES[device.type], timer)
         pacer = Pacer(weights.total_bytes, costs.seconds_per_byte, costs.audit_s, time.monotonic())
-        return cls(shard, weights, audit, pacer, report, CheckCosts(0.0, 0.0) if device.type == "cpu" else costs)
+        return cls(shard, weights, audit, pacer, report, costs if is_accelerator(device) else CheckCosts(0.0, 0.0))
 
     def run_rolling(self, due: Due, now: float) -> None:
         """Do the work that is `due` on some rank, unless this process is ahead of its schedule."""
