@@ -126,6 +126,7 @@ BENCH_SMOKE_ARGS = {
     "bench.recovery": ("--help",),  # this and the following take minutes
     "bench.recovery_plot": ("--help",),
     "bench.chat": ("--help",),
+    "bench.gpu_report": ("--help",),  # tests/unit/bench/test_gpu_report.py runs its steps
     "bench.survivor": ("--help",),  # tests/contract/rank/experts/test_loader_calls.py runs it
     "bench.accuracy": ("--help",),
     "bench.detection": ("--help",),
