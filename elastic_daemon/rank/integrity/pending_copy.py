@@ -16,5 +16,5 @@ class PendingCopy:
         self._copied = torch.cuda.current_stream(device).record_event() if is_accelerator(device) else None
 
     def poll(self) -> torch.Tensor | None:
-        """Return the copy, or None if the device has not made it yet."""
+        """Return the copy, or None if the device has not made it yet. Do not call this during an NCCL abort."""
         return self._tensor if self._copied is None or self._copied.query() else None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from elastic_daemon.rank.distributed.nccl_lifecycle import NcclAbort
 from elastic_daemon.rank.experts.respread import Stopwatch, start_stopwatch
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.pacing import Due, Pacer
@@ -70,6 +71,9 @@ class ShardChecker:
 
     Costs are measured in CPU time of the main thread, which waiting for a core on a loaded machine does not increase.
     On a GPU that only covers the launches, so a cost is never taken to be lower than in `device_costs`.
+
+    Checks pause while an aborted NCCL group is being freed. The driver may then block a pinned allocation or an event
+    query until the new group's kernels finish, and torch holds the GIL in a query, so no further abort could start.
     """
 
     def __init__(
@@ -105,6 +109,8 @@ class ShardChecker:
 
     def run_rolling(self, due: Due, now: float) -> None:
         """Do the work that is `due` on some rank, unless this process is ahead of its schedule."""
+        if NcclAbort.in_progress():
+            return
         if due.audit and self.pacer.take_audit(now):
             self.pacer.on_audit(self._start_audit())
         if due.weights and (planned := self.pacer.take_slice(now)):
@@ -116,6 +122,8 @@ class ShardChecker:
         A pass that an earlier request started is finished first. If each request restarted it, the last tensors might
         never be read.
         """
+        if NcclAbort.in_progress():
+            return
         self.pacer.skip_to(now)
         if self._request == ROLLING:
             if request == self._last_request:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import threading
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ import torch
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import WeightsChanged
+from elastic_daemon.rank.distributed.nccl_lifecycle import NcclAbort
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker, get_with_heartbeat
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.monitor import IntegrityMonitor
@@ -196,6 +198,27 @@ def test_a_requested_check_is_fast_and_answered_once(run):
     assert not rank.sent, "it takes several slices"
     run(rank, 2)
     assert [report.serial for report in rank.take(p.RankChecked)] == [9]
+
+
+@pytest.mark.parametrize("run", [Rank.idle, Rank.step])
+@pytest.mark.parametrize("serial", [0, 9], ids=["rolling", "requested"])
+def test_checks_leave_the_device_alone_until_an_nccl_abort_has_finished(run, serial, monkeypatch):
+    rank, freed = Rank(), threading.Event()
+    run(rank, 2)  # leaves results to poll
+    if serial:
+        rank.monitor.submit(p.CheckIntegrity(1, 4, serial))
+    abort = NcclAbort(freed.wait)
+    abort.start()
+    try:
+        with monkeypatch.context() as patch:
+            for call in ("__init__", "poll"):
+                patch.setattr(PendingCopy, call, lambda *_: pytest.fail("the driver could block this call"))
+            run(rank, DEADLINE_S)
+    finally:
+        freed.set()
+    assert abort.wait(60) and not rank.sent
+    run(rank, DEADLINE_S)
+    assert rank.take(p.RankChecked)[0].serial == serial
 
 
 def test_a_requested_check_reads_what_the_running_pass_has_already_read():
