@@ -16,6 +16,8 @@ import structlog
 import torch
 from torch.nn.parameter import is_lazy
 from vllm.lora.layers import BaseLayerWithLoRA
+from vllm.model_executor.offloader.base import get_offloader
+from vllm.model_executor.offloader.prefetch import PrefetchOffloader
 
 from elastic_daemon.rank.experts.slots import ExpertSlots
 from elastic_daemon.rank.integrity.references import SlotReferences
@@ -82,6 +84,15 @@ def iter_lora_slots(modules: Iterable[tuple[str, torch.nn.Module]]) -> NamedTens
                     yield f"{prefix}{name}.{index}", tensor
 
 
+def _iter_prefetch_buffers() -> Iterator[torch.Tensor]:
+    """Yield the memory that offloaded layers share. Their parameters point to it, and each step refills it."""
+    offloader = get_offloader()
+    if isinstance(offloader, PrefetchOffloader) and (pool := offloader.buffer_pool) is not None:
+        for info in chain.from_iterable(layer.get_param_infos() for layer in offloader.module_offloaders):
+            for slot in range(pool.slot_capacity):
+                yield pool.get_buffer(info.name, info.shape, info.stride, info.dtype, slot)
+
+
 class AdapterReferences(SlotReferences):
     """The references of the LoRA slots. An adapter's are computed once, so that swapping adapters stays as fast."""
 
@@ -105,7 +116,7 @@ class ModelWeightChecker(WeightChecker):
         # A view of a slot changes with the slot.
         self._slot_storages = {part.untyped_storage().data_ptr() for _, weights in experts for part in weights.values()}
         self._covered: set[tuple[int, int]] = set()
-        self.unchecked: set[str] = set()  # weights whose memory is out of reach
+        self.unchecked: set[str] = set()  # weights whose memory is out of reach, or shared in turns
         self._add_new(iter_loaded_weights(iter_modules(models)))
 
     def add_derived_weights(self, lora_manager: ElasticWorkerLoRAManager | None) -> None:
@@ -119,8 +130,9 @@ class ModelWeightChecker(WeightChecker):
             log.warning("weights_unchecked", count=len(self.unchecked), first=min(self.unchecked))
 
     def _add_new(self, tensors: Iterable[tuple[str, torch.Tensor | None]]) -> None:
+        refilled = {buffer.untyped_storage().data_ptr() for buffer in _iter_prefetch_buffers()}
         for name, tensor in tensors:
-            if tensor is None or not _is_plain(tensor):
+            if tensor is None or not _is_plain(tensor) or tensor.untyped_storage().data_ptr() in refilled:
                 self.unchecked.add(name)
             elif tensor.device.type == self._device.type:
                 key = tensor.data_ptr(), tensor.nbytes  # tied weights have several names

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from unittest.mock import MagicMock
 
 import pytest
 import torch
+from vllm.model_executor.offloader import base as offloaders
+from vllm.model_executor.offloader import prefetch
 
 from elastic_daemon.errors import WeightsChanged
 from elastic_daemon.rank.integrity import references
-from elastic_daemon.rank.integrity.model_weights import AdapterReferences
+from elastic_daemon.rank.integrity.model_weights import AdapterReferences, ModelWeightChecker
 from elastic_daemon.rank.integrity.weights import ScanProgress, WeightChecker
 
 pytestmark = pytest.mark.contract
@@ -141,3 +144,33 @@ def test_adapter_keeps_its_first_reference_in_every_slot() -> None:
     stacked[2] = 1.5  # the copy in host memory has changed
     adapters.on_activated(2, adapter)
     assert (damage := checker.find_damage()) and damage.dense and not damage.slots
+
+
+class LayerOnDevice(torch.nn.Linear):
+    """vLLM refuses to offload a layer from the device `cpu`, but not from `cpu:0`."""
+
+    def parameters(self):
+        yield MagicMock(device=torch.device("cpu", 0))
+
+
+@pytest.mark.parametrize("prefetch_step", [1, 2])
+@torch.no_grad()
+def test_buffers_of_offloaded_layers_are_not_taken_for_constants(prefetch_step: int, monkeypatch) -> None:
+    """`--offload-group-size 2` on six layers, of which the odd ones take turns in the same device memory."""
+    for name in ("Stream", "Event", "stream", "current_stream", "is_current_stream_capturing"):
+        monkeypatch.setattr(torch.cuda, name, MagicMock())
+    monkeypatch.setattr(prefetch, "should_pin_memory", lambda: False)
+    offloader = prefetch.PrefetchOffloader(group_size=2, num_in_group=1, prefetch_step=prefetch_step)
+    monkeypatch.setattr(offloaders, "_instance", offloader)
+    model = torch.nn.ModuleList(offloader.wrap_modules(LayerOnDevice(8, 8, bias=False) for _ in range(6)))
+    offloader.post_init()
+    model[1].W_UK = model[1].weight[2:].T  # a derived view, as in MLA
+
+    checker = ModelWeightChecker([model], None, torch.device("cpu"))
+    checker.add_derived_weights(None)
+    for layer in offloader.module_offloaders:
+        layer.start_onload_to_static()
+        assert checker.find_damage() is None
+    assert checker.unchecked == {"1.weight", "1.W_UK", "3.weight", "5.weight"}
+    model[2].weight[0, 0] += 1
+    assert checker.find_damage().tensors == ("2.weight",)
