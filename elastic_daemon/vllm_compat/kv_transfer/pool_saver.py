@@ -6,7 +6,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 from vllm.v1.kv_offload.base import make_offload_key
@@ -26,6 +26,16 @@ class Progress:
     """The number of computed tokens at which there is something to store."""
     stored_tokens: int = 0
     last_key: bytes | None = None
+
+
+class Batch(NamedTuple):
+    """The next blocks of a request, up to the token `end`."""
+
+    end: int
+    keys: list[tuple[int, bytes]]
+    """The end position and key of each block, in ascending order."""
+    copies: list[BlockCopy]
+    """The blocks that got a new slot."""
 
 
 class BlockSaver:
@@ -80,7 +90,19 @@ class BlockSaver:
         self._due.clear()
 
     def on_step_completed(self, write: Callable[[list[BlockCopy]], bool]) -> None:
-        """Store what the oldest step in flight has filled. `write` returns whether all shards wrote their parts."""
+        """Store what the oldest step in flight has filled. `write` returns whether all shards wrote their parts.
+
+        Each call of `write` waits for the device and for the TP workers, so it takes a batch of every request.
+        """
+        pending = list(self._take_due())
+        while pending := [(progress, tokens) for progress, tokens in pending if progress.stored_tokens < tokens]:
+            batches = [self._reserve(progress, tokens) for progress, tokens in pending]
+            if copies := [copy for batch in batches for copy in batch.copies]:
+                (self._pool.publish if write(copies) else self._pool.discard)(copy.location for copy in copies)
+            pending = [item for item, batch in zip(pending, batches, strict=True) if self._advance(item[0], batch)]
+
+    def _take_due(self) -> Iterator[tuple[Progress, int]]:
+        """Yield each request for which the oldest step in flight has filled a block, and its tokens in full blocks."""
         for progress, end, preemptions in self._due.popleft():
             request = progress.request
             # After a preemption, the request's blocks are others, which a later step may still have to write.
@@ -88,30 +110,34 @@ class BlockSaver:
                 # `end` includes draft tokens, which may be rejected. Only accepted tokens have hashes.
                 tokens = min(end, len(request.block_hashes) * self._tokens_per_hash)
                 if tokens >= progress.due_at:
-                    self._save(progress, tokens - tokens % self._block_size, write)
-                    progress.due_at = tokens - tokens % self._block_size + self._block_size
+                    tokens -= tokens % self._block_size
+                    progress.due_at = tokens + self._block_size
+                    yield progress, tokens
 
-    def _save(self, progress: Progress, tokens: int, write: Callable[[list[BlockCopy]], bool]) -> None:
-        """Extend a request's stored prefix without a gap. What does not fit is tried again with its next block."""
-        while (start := progress.stored_tokens) < tokens:
-            end = min(tokens, start + BLOCKS_PER_BATCH * self._block_size)
-            blocks = {key: block for key, *block in self._iter_blocks(progress.request, start, end)}
-            positions = [position for _, _, position in blocks.values()]
-            reserved = self._pool.reserve(progress.request.request_id, list(blocks), positions)
-            if progress.last_key is not None and not self._is_stored(progress.last_key):
-                # The pool was reset, or has evicted the prefix from its end.
-                self._pool.discard(reserved.values())
-                progress.stored_tokens, progress.last_key = 0, None
-                continue
-            copies = [BlockCopy(blocks[key][0], blocks[key][1], location) for key, location in reserved.items()]
-            if copies:
-                (self._pool.publish if write(copies) else self._pool.discard)(reserved.values())
-            for position, key in sorted(zip(positions, blocks, strict=True)):
-                if not self._is_stored(key):
-                    progress.stored_tokens = position - self._block_size
-                    return
-                progress.last_key = key
-            progress.stored_tokens = end
+    def _reserve(self, progress: Progress, tokens: int) -> Batch:
+        """Reserve slots for the blocks that follow a request's stored prefix."""
+        start = progress.stored_tokens
+        end = min(tokens, start + BLOCKS_PER_BATCH * self._block_size)
+        blocks = {key: block for key, *block in self._iter_blocks(progress.request, start, end)}
+        positions = [position for _, _, position in blocks.values()]
+        reserved = self._pool.reserve(progress.request.request_id, list(blocks), positions)
+        if progress.last_key is not None and not self._is_stored(progress.last_key):
+            # The pool was reset, or has evicted the prefix from its end.
+            self._pool.discard(reserved.values())
+            progress.stored_tokens, progress.last_key = 0, None
+            return self._reserve(progress, tokens)
+        copies = [BlockCopy(blocks[key][0], blocks[key][1], location) for key, location in reserved.items()]
+        return Batch(end, sorted(zip(positions, blocks, strict=True)), copies)
+
+    def _advance(self, progress: Progress, batch: Batch) -> bool:
+        """Extend a request's stored prefix. Return False at a gap, which is tried again with its next block."""
+        for position, key in batch.keys:
+            if not self._is_stored(key):
+                progress.stored_tokens = position - self._block_size
+                return False
+            progress.last_key = key
+        progress.stored_tokens = batch.end
+        return True
 
     def _iter_blocks(self, request: Request, start: int, end: int) -> Iterator[tuple[bytes, int, int, int]]:
         """Yield the key, cache group, id and end position of each block that ends in the tokens (`start`, `end`]."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import itertools
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -12,7 +10,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-import torch
 from vllm.v1.kv_offload.base import (
     CanonicalKVCaches,
     LoadStoreSpec,
@@ -31,11 +28,9 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from elastic_daemon.kv_pool.pool import Pool, ShardIO
 from elastic_daemon.kv_pool.segment import Layout, Location
+from elastic_daemon.vllm_compat.kv_transfer.block_copier import BlockCopier
 
 OPTIONS_KEY: Final = "kv_pool"
-
-STAGING_BYTES: Final = 16 << 20
-"""Blocks are copied in batches of this size, which bounds the memory that a transfer needs."""
 
 
 class PoolOptions(NamedTuple):
@@ -71,7 +66,7 @@ class PoolSpec(OffloadingSpec):
         super().__init__(config)
         self.options: PoolOptions = config.extra_config[OPTIONS_KEY]
         groups = [(group.group_id, group.tokens_per_block, group.layer_names) for group in config.groups]
-        identity = repr((self.options.model_digest, groups, config.cache.tokens_per_hash))
+        identity = repr((self.options.model_digest, groups, config.cache.tokens_per_hash, config.kv_cache_layout))
         digest = hashlib.sha256(identity.encode()).digest()
         self.layout = Layout(digest, config.worker_kv_bytes_per_block, config.parallel.world_size)
         self.directory = Path(self.options.directory)
@@ -81,7 +76,8 @@ class PoolSpec(OffloadingSpec):
 
     def get_worker(self, kv_caches: CanonicalKVCaches) -> PoolWorker:
         io = ShardIO(self.directory, self.layout, self.options.shard)
-        return PoolWorker(io, kv_caches, [group.group_id for group in self.config.groups])
+        group_ids = [group.group_id for group in self.config.groups]
+        return PoolWorker(io, BlockCopier(kv_caches, group_ids, self.layout.block_bytes))
 
 
 class PoolManager(OffloadingManager):
@@ -126,50 +122,33 @@ class PoolManager(OffloadingManager):
 class PoolWorker(OffloadingWorker):
     """Copies one shard's blocks between the KV cache and the pool, synchronously. Untested on GPUs."""
 
-    def __init__(self, io: ShardIO, kv_caches: CanonicalKVCaches, group_ids: Sequence[int]) -> None:
-        self._io = io
-        tensors = [cache.tensor.view(torch.uint8) for cache in kv_caches.tensors]
-        self._pages = {
-            group: [tensors[index][:, :size] for index, size in {r.tensor_idx: r.page_size_bytes for r in refs}.items()]
-            for group, refs in zip(group_ids, kv_caches.group_data_refs, strict=True)
-        }
-        # On the main stream, a copy would wait for the next step, which is already queued.
-        device = tensors[0].device
-        self._stream = contextlib.nullcontext() if device.type == "cpu" else torch.Stream(device)
+    def __init__(self, io: ShardIO, copier: BlockCopier) -> None:
+        self._io, self._copier = io, copier
         self._finished: list[TransferResult] = []
         self.failed_jobs: set[int] = set()
 
     def store(self, copies: Sequence[BlockCopy], is_valid: Callable[[], bool] = lambda: True) -> bool:
         """Write blocks to their slots, unless `is_valid` returns False once they have been read."""
-        for batch, rows, parts in self._iter_batches(copies):
-            blocks = [copy.block_id for copy in batch]
-            with self._stream:
-                for pages, part in parts:
-                    part.copy_(pages[blocks])
-            if not (is_valid() and all(self._io.write([copy.location for copy in batch], rows.numpy()))):
+        for groups, block_ids, locations in self._iter_batches(copies):
+            self._copier.read(groups, block_ids)
+            if not (is_valid() and all(self._io.write(locations, self._copier.rows[: len(locations)]))):
                 return False
         return True
 
     def load(self, copies: Sequence[BlockCopy]) -> bool:
         """Read blocks, and return whether all were intact. Unverified bytes, possibly NaN, never reach the cache."""
-        for batch, rows, parts in self._iter_batches(copies):
-            if not all(self._io.read([copy.location for copy in batch], rows.numpy())):
+        for groups, block_ids, locations in self._iter_batches(copies):
+            if not all(self._io.read(locations, self._copier.rows[: len(locations)])):
                 return False
-            blocks = [copy.block_id for copy in batch]
-            for pages, part in parts:
-                pages[blocks] = part.to(pages.device)
+            self._copier.write(groups, block_ids)
         return True
 
-    def _iter_batches(
-        self, copies: Sequence[BlockCopy]
-    ) -> Iterator[tuple[list[BlockCopy], torch.Tensor, list[tuple[torch.Tensor, torch.Tensor]]]]:
-        """Yield copies of one cache group, a buffer with a row for each, and each layer's pages and part of a row."""
-        row_bytes = self._io.layout.block_bytes
-        for group, members in itertools.groupby(copies, lambda copy: copy.group):
-            sizes = [pages.shape[1] for pages in self._pages[group]]
-            while batch := list(itertools.islice(members, max(1, STAGING_BYTES // row_bytes))):
-                rows = torch.zeros((len(batch), row_bytes), dtype=torch.uint8, device="cpu")
-                yield batch, rows, list(zip(self._pages[group], rows[:, : sum(sizes)].split(sizes, 1), strict=True))
+    def _iter_batches(self, copies: Sequence[BlockCopy]) -> Iterator[tuple[list[int], list[int], list[Location]]]:
+        """Yield the groups, block ids and locations of as many copies as the copier's buffer holds."""
+        size = len(self._copier.rows)
+        for start in range(0, len(copies), size):
+            batch = copies[start : start + size]
+            yield [c.group for c in batch], [c.block_id for c in batch], [c.location for c in batch]
 
     def submit_load(self, job_id: int, src_spec: PoolLoadSpec, *_: Any) -> bool:
         """Load, and report success in any case, because vLLM 0.32 asserts it. The connector reads `failed_jobs`."""

@@ -24,7 +24,7 @@ from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticS
 from elastic_daemon.rank.heartbeat import reporter
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.config.build import build_deployment
-from elastic_daemon.vllm_compat.kv_transfer import connectors, pool_config, pool_connector
+from elastic_daemon.vllm_compat.kv_transfer import connectors, pool_config, pool_connector, pool_saver
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import NO_TRANSFERS
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, set_rank_plan
 from tests.contract.rank.engine.moving_blocks import World
@@ -44,11 +44,21 @@ class Rank(World):
     block = BLOCK
 
     def __init__(
-        self, directory, incarnation, kind=ElasticScheduler, seed=0, window=None, slots=60, digest="model", **options
+        self,
+        directory,
+        incarnation,
+        kind=ElasticScheduler,
+        seed=0,
+        window=None,
+        slots=60,
+        digest="model",
+        layout="LBHNC",
+        **options,
     ):
         super().__init__(seed, [256, *([] if window is None else [window])])
         config, layers = self.config(kind, **options), attention(BLOCK)
         groups = [layers] if window is None else [layers, sliding(BLOCK, window)]
+        config.cache_config.kv_cache_layout = layout
         connectors.install_kv_connector(config, "cpu")
         set_rank_plan(config, RankPlan(0, (0,), 1, str(directory), incarnation=incarnation))
         budget = INDEX_OFFSET + slots * (page_bytes(layers) * len(groups) + ENTRY.size + 8)
@@ -174,6 +184,31 @@ def test_blocks_that_a_shard_did_not_write_are_stored_again(rank):
     assert rank().take_over(first, "a") == 101 % BLOCK
 
 
+def record_writes(world):
+    """Return a list that receives the number of blocks in each write."""
+    sizes = []
+    world.scheduler.connector.write_blocks = lambda copies: (
+        sizes.append(len(copies)) or pool_connector.store_blocks(copies)
+    )
+    return sizes
+
+
+@pytest.mark.parametrize(("shared", "batch", "writes"), [(0, 64, [9]), (BLOCK, 64, [7]), (0, 2, [6, 3])])
+def test_a_step_writes_the_blocks_of_all_requests_together(shared, batch, writes, rank, monkeypatch):
+    """Three requests start in one step, and reach the minimum length in the same later one."""
+    monkeypatch.setattr(pool_saver, "BLOCKS_PER_BATCH", batch)
+    first = rank(enable_prefix_caching=False)
+    sizes = record_writes(first)
+    for number, name in enumerate("abc"):
+        first.ask_for(name, [9] * shared + [number] * (20 - shared), 100)
+    first.run(MIN_TOKENS - 20 + 1)
+    assert sizes == writes
+    first.run(BLOCK)
+    assert sizes == [*writes, 3]
+    survivor = rank(enable_prefix_caching=False)
+    assert [survivor.take_over(first, name) for name in "abc"] == [1, 1, 1]
+
+
 def test_large_copies_extend_the_allowance_of_the_watchdog(lost, rank, monkeypatch):
     monkeypatch.setattr(reporter, "MIN_KV_COPY_BYTES_PER_S", page_bytes(attention(BLOCK)))  # a block per second
     survivor, steps = rank(), reporter.StepTracker(reporter.NullHeartbeatPage())
@@ -237,7 +272,7 @@ def test_a_reset_drops_all_blocks_and_running_requests_store_theirs_again(lost, 
     assert survivor.take_over(lost, "a") == 130 % BLOCK
 
 
-@pytest.mark.parametrize("difference", [{"digest": "other"}, {"window": 40}], ids=str)
+@pytest.mark.parametrize("difference", [{"digest": "other"}, {"window": 40}, {"layout": "LBNHC"}], ids=str)
 def test_another_model_or_layout_is_a_miss(difference, lost, rank):
     assert rank(**difference).take_over(lost, "a") == 120
 
