@@ -3,6 +3,7 @@
 A full decode graph is captured when all ranks are about to run a step of its size and no larger graph will do (see
 `schedule.py`). Prefill steps use piecewise graphs between attention layers. These are either captured per epoch too
 (`all_graphs_per_epoch`), or also split at MoE layers, so that they contain no collective and are captured at startup.
+An epoch whose ranks span nodes captures nothing, because aborting a graph is untested there.
 
 NCCL requires that a collective is in a graph on all ranks or on none. Ranks therefore decide alike, from the batch
 that they agree on before each step, a schedule that counts steps, and a vote of all shards after each capture.
@@ -122,6 +123,11 @@ class _LazyCudaGraphManager(CudaGraphManager):
         A shard agrees on each step only with the same shard of other ranks. With tensor parallelism, all processes
         therefore vote before the first step of an epoch.
         """
+        if get_ep_group().hierarchical is not None:  # the group spans nodes, which all its processes know
+            if self.can_capture and self._all_can_capture is None:
+                log.info("graphs_off_across_nodes", piecewise_graphs=not self.all_graphs_per_epoch)
+            self._all_can_capture = False
+            return False
         has_tp = get_tp_group().world_size > 1 and self.needs_capture()
         if self._all_can_capture is None and has_tp and self._get_capturable_group() is not None:
             self._all_can_capture = _all_ranks_agree(self.can_capture)
@@ -182,10 +188,10 @@ class _LazyCudaGraphManager(CudaGraphManager):
     def _get_capturable_group() -> CapturableGroup | None:
         """Return the epoch's group, or with tensor parallelism a composite of its DP, EP and TP groups.
 
-        Returns None between epochs, and across nodes, where aborting a graph is untested.
+        Returns None between epochs.
         """
         ep_group = get_ep_group()
-        if not isinstance(ep_group.device_group, CapturableGroup) or ep_group.hierarchical is not None:
+        if not isinstance(ep_group.device_group, CapturableGroup):
             return None
         if (tp_group := get_tp_group()).world_size == 1:
             return ep_group.device_group

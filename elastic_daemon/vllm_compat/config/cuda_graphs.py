@@ -2,7 +2,8 @@
 
 Piecewise graphs that end before each MoE layer survive a regroup, and a rank captures them before it joins. Graphs that
 include MoE layers contain the group's collectives, so they are captured again in every epoch
-(`rank/cuda_graphs/manager.py`).
+(`rank/cuda_graphs/manager.py`), and only in an epoch whose ranks share a node. The mode is fixed when a rank starts, so
+it must suit every group that the rank may be part of.
 """
 
 from __future__ import annotations
@@ -43,9 +44,14 @@ def configure_tp_graphs(compilation: CompilationConfig) -> None:
 
 
 def configure_cuda_graphs(config: VllmConfig, *, single_node: bool = True) -> None:
-    """Keep collectives out of CUDA graphs, unless the rank can capture graphs again while it serves."""
+    """Keep collectives out of CUDA graphs, unless the rank can capture graphs again while it serves.
+
+    Unless `single_node` rules out worker nodes, any regroup may spread the ranks over several nodes or bring them back
+    to one. Full graphs then stay enabled for the epochs on one node, and piecewise graphs end before each MoE layer,
+    so that the other epochs have graphs too.
+    """
     compilation = config.compilation_config
-    blocker = _full_graph_blocker(config, single_node=single_node)
+    blocker = _full_graph_blocker(config)
     if config.parallel_config.tensor_parallel_size > 1:
         if compilation.cudagraph_mode != CUDAGraphMode.NONE and blocker:
             _enforce_eager(config, blocker)
@@ -53,7 +59,7 @@ def configure_cuda_graphs(config: VllmConfig, *, single_node: bool = True) -> No
     if compilation.cudagraph_mode == CUDAGraphMode.FULL_AND_PIECEWISE:
         if blocker:
             compilation.cudagraph_mode = CUDAGraphMode.PIECEWISE
-        elif compilation.splitting_ops and not VLLM.uses_breakable_cudagraphs(compilation):
+        elif single_node and compilation.splitting_ops and not VLLM.uses_breakable_cudagraphs(compilation):
             return
     split_graphs_at_moe(compilation)
 
@@ -101,10 +107,8 @@ def _enforce_eager(config: VllmConfig, blocker: str) -> None:
     compilation.max_cudagraph_capture_size, compilation.cudagraph_capture_sizes = 0, []
 
 
-def _full_graph_blocker(config: VllmConfig, *, single_node: bool) -> str:
+def _full_graph_blocker(config: VllmConfig) -> str:
     """Return why a rank cannot capture full graphs in step with its peers, or "" if it can."""
-    if not single_node:
-        return "ranks run on several nodes"
     if config.lora_config is not None:
         return "LoRA adapters differ between ranks"
     if VLLM.uses_runner_v1(config):

@@ -70,6 +70,25 @@ def serving(nodes="ab", **options):
     return Nodes(nodes, **options).serve().settle()
 
 
+def test_a_regroup_names_nodes_only_while_the_ranks_span_several():
+    """Ranks use full CUDA graphs in the epochs without `hosts`."""
+
+    def placed(shell):
+        return shell.layout, of(p.Regroup, shell.actions)[-1].hosts
+
+    shell = Nodes("a", target=2, max_ranks=4, survive_nodes=0, replace_nodes=False).serve().settle()
+    shell.list_nodes("ab")
+    assert placed(shell.settle()) == ("aa", ())
+    shell.scale(3)
+    assert placed(shell.settle()) == ("aab", (0, 0, 1))
+    shell.scale(2, retire=(2,))
+    assert placed(shell.settle()) == ("aa", ())
+    shell.lose_gpu("GPU-a1@a")
+    assert placed(shell.settle()) == ("ab", (0, 1))
+    shell.lose_gpu("GPU-a0@a")
+    assert placed(shell.settle()) == ("bb", ())
+
+
 # Drains
 
 

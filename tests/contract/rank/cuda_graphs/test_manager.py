@@ -351,6 +351,41 @@ def test_graphs_are_released_with_their_group(graphs: ElasticCudaGraphManager) -
     assert FULL not in serve(graphs, DECODE, FIRST_CAPTURE - 1)
 
 
+@pytest.mark.parametrize(
+    ("graphs", "with_tp", "across_nodes"),
+    [("piecewise-static", False, PIECEWISE), ("full-only", True, NONE), ("piecewise-per-epoch", True, NONE)],
+    indirect=["graphs"],
+)
+def test_full_graphs_are_used_in_the_epochs_whose_ranks_share_a_node(graphs, with_tp, across_nodes, group, request):
+    """The group starts on one node, spreads to a second one, and shrinks back."""
+    if with_tp:
+        request.getfixturevalue("tp")
+    graphs._graphs_captured = True
+
+    def decode():
+        return manager._dispatch_cg_and_resolve(graphs, 3, 3, 1, 1, 0)[0]
+
+    for nodes in (None, [0, 1], None):
+        graphs.release_epoch_graphs()
+        group.hierarchical, group.votes = nodes and SimpleNamespace(nodes=nodes), 0
+        with capture_logs() as logs:
+            steps = [decode() for _ in range(FIRST_CAPTURE + 1)]
+        assert [entry["event"] for entry in logs] == ["graphs_off_across_nodes" if nodes else "step_captured"]
+        if nodes is None:
+            assert steps[-2:] == [DECODE] * 2
+        else:
+            tokens = 3 if across_nodes == NONE else 8  # an eager step is not padded
+            assert {(step.cg_mode, step.num_tokens) for step in steps} == {(across_nodes, tokens)}
+            assert not (graphs.graphs or graphs._collectives or group.votes)
+
+
+def test_a_full_graph_that_vllm_selects_across_nodes_is_not_captured(graphs, group):
+    """vLLM selects graphs for decodes of varying lengths even if the batch is not uniform."""
+    group.hierarchical = SimpleNamespace(nodes=[0, 1])
+    assert FULL not in serve(graphs, DECODE, 2 * FIRST_CAPTURE)
+    assert not graphs.graphs
+
+
 @pytest.mark.parametrize("graphs", ["full-only"], indirect=True)
 def test_tp_replay_counts_in_all_three_groups(graphs: ElasticCudaGraphManager, group: Group, tp: Group) -> None:
     serve(graphs, DECODE, FIRST_CAPTURE)

@@ -83,9 +83,9 @@ def test_breakable_graphs_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     assert compilation.cudagraph_mode.name == "PIECEWISE"
 
 
-@pytest.mark.parametrize(("single_node", "mode"), [(False, "PIECEWISE"), (True, "FULL_AND_PIECEWISE")])
-def test_piecewise_graphs_contain_collectives_only_on_a_single_node(
-    monkeypatch: pytest.MonkeyPatch, single_node: bool, mode: str
+@pytest.mark.parametrize("single_node", [False, True])
+def test_worker_nodes_keep_full_graphs_and_get_piecewise_graphs_without_collectives(
+    monkeypatch: pytest.MonkeyPatch, single_node: bool
 ) -> None:
     monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
     compilation = parse_vllm_flags(["--compilation-config.cudagraph_mode=FULL_AND_PIECEWISE"]).compilation_config
@@ -93,7 +93,7 @@ def test_piecewise_graphs_contain_collectives_only_on_a_single_node(
     config = fake_config(1, compilation)
     with structlog.testing.capture_logs() as logs:
         configure_cuda_graphs(config, single_node=single_node)
-    assert compilation.cudagraph_mode.name == mode
+    assert compilation.cudagraph_mode.name == "FULL_AND_PIECEWISE"
     assert piecewise_graphs_have_collectives(config) == single_node
     assert not logs
 
@@ -107,32 +107,31 @@ def test_piecewise_graphs_contain_collectives_only_on_a_single_node(
         ("FULL", "FULL_DECODE_ONLY", True),
     ],
 )
+@pytest.mark.parametrize("single_node", [False, True])
 def test_tp_ranks_use_full_decode_graphs(
-    monkeypatch: pytest.MonkeyPatch, given: str | None, expected: str, warns: bool
+    monkeypatch: pytest.MonkeyPatch, given: str | None, expected: str, warns: bool, single_node: bool
 ) -> None:
     monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
     arguments = [] if given is None else [f"--compilation-config.cudagraph_mode={given}"]
     compilation = parse_vllm_flags(arguments).compilation_config
     with structlog.testing.capture_logs() as logs:
         configure_tp_graphs(compilation)
-        configure_cuda_graphs(fake_config(2, compilation))
+        configure_cuda_graphs(fake_config(2, compilation), single_node=single_node)
     assert compilation.cudagraph_mode.name == expected
     assert compilation.mode == CompilationMode.NONE
     assert [line["event"] for line in logs] == ["flag_replaced"] * warns
 
 
-@pytest.mark.parametrize(
-    ("runner_v1", "adapters", "single_node"), [(True, None, True), (False, "some", True), (False, None, False)]
-)
+@pytest.mark.parametrize(("runner_v1", "adapters"), [(True, None), (False, "some")])
 def test_tp_ranks_run_eagerly_without_full_graphs(
-    monkeypatch: pytest.MonkeyPatch, runner_v1: bool, adapters: str | None, single_node: bool
+    monkeypatch: pytest.MonkeyPatch, runner_v1: bool, adapters: str | None
 ) -> None:
     monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: runner_v1)
     compilation = parse_vllm_flags([]).compilation_config
     configure_tp_graphs(compilation)
     config = fake_config(2, compilation, adapters)
     with structlog.testing.capture_logs() as logs:
-        configure_cuda_graphs(config, single_node=single_node)
+        configure_cuda_graphs(config)
     assert (compilation.cudagraph_mode, config.model_config.enforce_eager) == (CUDAGraphMode.NONE, True)
     assert config.kernel_config.enable_jit_warmup
     assert [line["event"] for line in logs] == ["flag_replaced"]
