@@ -3,7 +3,7 @@
 # PYTHON           the interpreter to build .venv with (3.11 to 3.13; detected by default)
 # TORCH_INDEX_URL  index for torch's CPU build, if pip's configured indexes lack it
 # ARGS             arguments of `make serve`, `make drill`, `make chaos` and `make test-kubernetes`
-# STAGES           test stages to run (unit contract e2e chaos gpu)
+# STAGES           test stages to run (unit contract e2e chaos gpu; for `make test-cuda-build`: zygote configure load)
 # PYTEST_ARGS      more pytest arguments
 # REQUIRE_TOOLS    1: fail tests whose external program is missing (docs/contributing.md)
 # PREFIX, SYSCONFDIR, DESTDIR, VENV   for `make install`: see scripts/install.sh
@@ -12,7 +12,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help setup drill serve quick test test-all test-newer test-multimodal test-pictures test-kubernetes
-.PHONY: check format chaos install uninstall clean distclean
+.PHONY: test-cuda-build check format chaos install uninstall clean distclean
 
 # The scripts treat an empty variable as unset.
 export PYTHON TORCH_INDEX_URL STAGES PYTEST_ARGS REQUIRE_TOOLS PREFIX SYSCONFDIR DESTDIR VENV
@@ -41,6 +41,9 @@ test-all: setup ## run the static checks and every test; required before a relea
 
 test-newer: setup ## repeat the version-dependent tests with vLLM 0.35 and 0.36, on CPU
 	@bash scripts/test_newer.sh
+
+test-cuda-build: setup ## check the daemon with vLLM's CUDA build, without a GPU (9 GB; STAGES=zygote is quick)
+	@bash scripts/test_cuda_build.sh $(STAGES)
 
 test-multimodal: setup ## test multimodal models, with a private copy of torchvision
 	@bash scripts/test.sh multimodal

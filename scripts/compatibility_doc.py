@@ -24,7 +24,9 @@ This page lists what the daemon accepts. The [support matrix](support-matrix.md)
 ## Software
 
 The daemon needs Linux 5.3 and glibc 2.31 or newer (2.34 for GPUs on aarch64), x86_64 or aarch64, Python 3.11 to 3.13
-and a C compiler. It relies on vLLM's internals, so vLLM is pinned, with a lock file per extra in `requirements/`.
+(also 3.14 with the extra `cuda`) and a C compiler. GPUs must be NVIDIA's: the watchdog detects faults through their
+driver, so the daemon refuses a ROCm build. It relies on vLLM's internals, so vLLM is pinned, with a lock file per extra
+in `requirements/`.
 
 | device | vLLM | torch | install with |
 |---|---|---|---|
@@ -50,7 +52,7 @@ checkpoint, and checks its output. A model that fails is refused, with the reaso
 
 This table shows what happens if you replace `vllm serve` with `elastic-daemon serve` in commands published for large
 models (for multi-node, the head node's command). "Passes" means that vLLM 0.35's CUDA build
-[accepts the configuration](contributing.md#check-gpu-configurations-without-a-gpu) with the model's real `config.json`
+[accepts the configuration](contributing.md#check-gpu-code-without-a-gpu) with the model's real `config.json`
 on simulated GPUs; no weights are loaded. vLLM 0.35 also accepts the command that 0.32 rejects. With 0.32, tensor
 parallelism, NIXL and DeepSeek-V4 need `--experimental`.
 

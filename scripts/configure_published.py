@@ -1,14 +1,13 @@
 """Validate the commands of docs/compatibility.md with vLLM's CUDA build and each model's real config, without a GPU.
 
-    python3.12 -m venv VENV
-    VENV/bin/pip install '.[cuda]' -c requirements/cuda.txt -r requirements/nixl.txt pytest
-    VENV/bin/python scripts/configure_published.py [MODEL ...]
+    make test-cuda-build STAGES=configure
+    .venv/cuda-build/bin/python scripts/configure_published.py [MODEL ...]
 
-This needs a C compiler, 10 GB of disk and a few minutes. NVML is the simulated driver with eight H200s, and libcuda is
-a stub that reports no device. Nothing is loaded, but everything before the first use of a GPU runs as usual: flag
-parsing, vLLM's config, expert slots and the front end's dry run. A second pass configures each command as a head
-without ranks does, with no driver at all. Exits with status 1 if a command's outcome differs from the docs, or if the
-two passes disagree on a value that the supervisor or the front end uses.
+NVML is the simulated driver with eight H200s, and libcuda is a stub that reports no device. Nothing is loaded, but
+everything before the first use of a GPU runs as usual: flag parsing, vLLM's config, expert slots and the front end's
+dry run. A second pass configures each command as a head without ranks does, with no driver at all. Exits with status 1
+if a command's outcome differs from the docs, or if the two passes disagree on a value that the supervisor or the front
+end uses.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ import sysconfig
 import tempfile
 import traceback
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -102,7 +102,7 @@ def try_all(attempt: Callable[[Published, Path], int], scratch: Path, models: li
             for file in tokenizer_files:
                 shutil.copy(file, directory)
     chosen = [command for command in PUBLISHED if not models or command.model in models]
-    failed = [command.model for command in chosen if not in_fork(attempt, command, scratch)]
+    failed = [command.model for command in chosen if not in_fork(partial(attempt, command, scratch))]
     return 1 if failed else 0
 
 
@@ -126,14 +126,14 @@ def fake_gpu_properties() -> None:
     cuda.get_device_name = lambda device=None: NAME
 
 
-def in_fork(attempt: Callable[[Published, Path], int], published: Published, scratch: Path) -> bool:
-    """Run one command in its own process, because vLLM keeps some settings in environment variables."""
+def in_fork(attempt: Callable[[], int]) -> bool:
+    """Run `attempt` in its own process, because vLLM keeps some settings in environment variables."""
     sys.stdout.flush()
     if (pid := os.fork()) == 0:
         status = 1
         try:
             signal.alarm(TIMEOUT_S)
-            status = attempt(published, scratch)
+            status = attempt()
         except Exception:
             traceback.print_exc()
         finally:

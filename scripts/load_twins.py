@@ -1,9 +1,10 @@
 """Build and load the scaled-down model of each published command with vLLM's CUDA build, without a GPU.
 
-    VENV/bin/python scripts/load_twins.py [MODEL ...]
+    make test-cuda-build STAGES=load
+    .venv/cuda-build/bin/python scripts/load_twins.py [MODEL ...]
 
-VENV and the fake driver are those of `configure_published.py`. Shard 0 of rank 0 builds its models in host memory,
-loads them, and reloads all its experts as after a loss. No kernel runs, so the weights keep the checkpoint's layout.
+The fake driver is that of `configure_published.py`. Shard 0 of rank 0 builds its models in host memory, loads them,
+and reloads all its experts as after a loss. No kernel runs, so the weights keep the checkpoint's layout.
 Exits with status 1 if a model fails to build or a reloaded slot differs.
 """
 

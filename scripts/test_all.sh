@@ -9,6 +9,7 @@ ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going --with-checks fas
 ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going slow || failed+=(slow)
 bash scripts/test.sh multimodal || failed+=(multimodal)
 bash scripts/test_newer.sh || failed+=(newer-vllm)
+bash scripts/test_cuda_build.sh || failed+=(cuda-build)
 WITH_RAY=1 bash scripts/test.sh serial || failed+=(serial)
 
 .venv/bin/python -m tests.support.junit_summary .test-reports/*

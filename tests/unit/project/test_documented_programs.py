@@ -71,6 +71,8 @@ EXPECTED_CALLS = {
     'make chaos ARGS="--seed 1094816207"': ["setup.sh", "python -m bench.chaos --seed 1094816207"],
     "make test-all": ["setup.sh", "test_all.sh"],
     "make test-newer": ["setup.sh", "test_newer.sh"],
+    "make test-cuda-build": ["setup.sh", "test_cuda_build.sh"],
+    "make test-cuda-build STAGES=zygote": ["setup.sh", "test_cuda_build.sh"],
     "make test-multimodal": ["setup.sh", "torchvision_for_tests.sh", MULTIMODAL],
     "make test": staged(*STAGE_OPTIONS),
     'make test STAGES="unit contract"': staged("unit", "contract"),
@@ -88,7 +90,7 @@ def tree(tmp_path: Path) -> Path:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     recorded = 'echo "$(basename "$0")" "$@" ${REQUIRE_TOOLS:+with all tools} >> calls\n'
-    for script in ("setup.sh", "test_all.sh", "test_newer.sh", "torchvision_for_tests.sh"):
+    for script in ("setup.sh", "test_all.sh", "test_cuda_build.sh", "test_newer.sh", "torchvision_for_tests.sh"):
         (tmp_path / "scripts" / script).write_text('echo "$(basename "$0")" >> calls\n')
     for program in ("python", "elastic-daemon"):
         (path := tmp_path / ".venv" / "bin" / program).parent.mkdir(parents=True, exist_ok=True)
