@@ -26,7 +26,7 @@ def get_vllm_version() -> str:
 
 
 def check_version(device: str | None = None) -> None:
-    """Raise ConfigError if vLLM is missing, or if its version is unsupported (on `device`, if given)."""
+    """Raise ConfigError if vLLM is missing, built for AMD, or of an unsupported version (on `device`, if given)."""
     supported = SUPPORTED_VERSIONS[device] if device else sorted(set().union(*SUPPORTED_VERSIONS.values()))
     requirement = f"vLLM {' or '.join(supported)} is needed"
     try:
@@ -34,6 +34,13 @@ def check_version(device: str | None = None) -> None:
             from vllm import __version__ as installed
     except ConfigError as error:
         raise ConfigError(f"{requirement}: {error}") from error
+    from torch.version import hip
+
+    if hip is not None:  # torch calls these GPUs `cuda` too, so nothing else would refuse them
+        raise ConfigError(
+            f"AMD GPUs are not supported, and this environment's torch is built for ROCm {hip}: the watchdog needs "
+            "NVIDIA's driver to detect faults. See docs/compatibility.md#software"
+        )
     if base_version(installed) not in supported:
         condition = f" with --device {device}" if device else ""
         raise ConfigError(f"{requirement}{condition}, but this environment has {installed}")

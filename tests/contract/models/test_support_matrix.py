@@ -19,7 +19,7 @@ from elastic_daemon.vllm_compat.config.build import (
     _untested_quantization,
 )
 from elastic_daemon.vllm_compat.kv_transfer import connectors
-from elastic_daemon.vllm_compat.versions import check_version_tested
+from elastic_daemon.vllm_compat.versions import check_version, check_version_tested
 from scripts.support_matrix_doc import STATUSES, load_rows
 from tests.contract.models.families import FAMILIES, ON_GPU
 from tests.contract.models.multimodal_prompts import READERS
@@ -42,6 +42,7 @@ def select_version(monkeypatch):
     def select(options):
         release, version = next((VERSIONS[option] for option in options if option in VERSIONS), DEFAULT_VERSION)
         monkeypatch.setattr("vllm.__version__", release)
+        monkeypatch.setattr("torch.version.hip", "7.2" if "rocm" in options else None)
         monkeypatch.setattr(VLLM, "scaled_down_models_tested", version.scaled_down_models_tested)
 
     return select
@@ -83,6 +84,7 @@ def run_gate(options, architecture, *, experimental, transformers_backend=False)
     ranks = 2 if "several-ranks" in options else 1
     if "kv-pool" in options:
         SettingsSources({"device": "cuda", "kv_pool_size": 1, "experimental": experimental}, environ={}).load()
+    check_version("cuda")
     check_version_tested(experimental=experimental)
     connectors.adjust_kv_transfer_args(args, "cuda", experimental=experimental)
     speculation.check_speculative_config(config, ranks, experimental=experimental)

@@ -4,17 +4,13 @@ import re
 
 import pytest
 
-from scripts.support_matrix_doc import CELL_STATES, MANUAL_RUN, SECTIONS, STATUSES, load_rows
+from scripts.support_matrix_doc import CELL_STATES, MANUAL_RUN, SECTIONS, STATUSES, has_run, load_rows, render
 from tests.support.documented_commands import BENCH_COMMAND, BENCH_SMOKE_ARGS
 from tests.support.documents import ROOT
 
 ROWS = load_rows()
 
 each_row = pytest.mark.parametrize("row", [row for rows in ROWS.values() for row in rows], ids=lambda row: row.title)
-
-
-def has_run(*cells):
-    return any(cell.partition(":")[0] in ("tested", "simulated") for cell in cells)
 
 
 def test_all_sections_have_rows():
@@ -33,9 +29,25 @@ def test_results_have_evidence(row):
     assert row.gpu_evidence or not has_run(row.one_gpu, row.multi_gpu)
 
 
+def test_the_page_calls_a_row_supported_only_if_it_has_run():
+    table_rows = [line.strip("| ").split(" | ") for line in render().splitlines() if line.startswith("| ")]
+    accepted = [cells for cells in table_rows if cells[1] in ("supported", "untested")]
+    assert len(accepted) == sum(row.status == "supported" for rows in ROWS.values() for row in rows)
+    for title, status, *cells in accepted:
+        ran = any(cell.startswith(("tested", "simulated")) for cell in cells[:4])
+        assert status == ("supported" if ran else "untested"), title
+
+
+@each_row
+def test_a_simulation_is_never_gpu_evidence(row):
+    simulations = {item for rows in ROWS.values() for other in rows for item in other.simulated_evidence}
+    assert not simulations & set(row.gpu_evidence)
+    assert not any(cell.startswith("simulated") for cell in (row.one_gpu, row.multi_gpu))
+
+
 @each_row
 def test_evidence_exists(row):
     """The arguments of benchmark commands are checked with all other documented commands."""
-    for item in {*row.evidence, *row.gpu_evidence} - {MANUAL_RUN}:
+    for item in {*row.evidence, *row.simulated_evidence, *row.gpu_evidence} - {MANUAL_RUN}:
         bench = re.match(BENCH_COMMAND, item)
         assert bench["module"] in BENCH_SMOKE_ARGS if bench else (ROOT / item).is_file(), item
