@@ -8,7 +8,7 @@
 #   slow           slow tests, except those of the next two suites
 #   multimodal     tests that need torchvision
 #   serial         tests that need every core, one at a time
-#   vllm-VERSION   tests marked `newer_vllm`; scripts/test_newer.sh sets up the environment
+#   vllm-VERSION   tests marked `newer_vllm`, and the stage simulated_cuda; scripts/test_newer.sh sets up the environment
 #
 #   --with-checks  run scripts/check.sh in parallel with the first stage
 #   --ci           run only the tests marked `ci`
@@ -22,7 +22,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-ALL_STAGES=(unit contract e2e chaos gpu)
+ALL_STAGES=(unit contract e2e chaos gpu simulated_cuda)
 
 # Contract tests spend much of their time waiting, so they get a third worker. `loadfile` keeps a file on one worker,
 # because its tests share fixtures.
@@ -32,6 +32,7 @@ declare -A PARALLELISM=(
   [e2e]="-n 2 --dist loadfile"
   [chaos]="-n 2 --dist loadfile"
   [gpu]=""
+  [simulated_cuda]=""
 )
 
 suite=fast with_checks="" ci_only="" keep_going=""
@@ -45,7 +46,7 @@ for argument in "$@"; do
 done
 
 # tests/conftest.py rejects a marker in a stage that its suite does not run.
-suite_stages="${ALL_STAGES[*]}"
+suite_stages="unit contract e2e chaos gpu"
 case "$suite" in
   fast) markers="not slow" ;;
   slow) markers="slow and not multimodal and not serial" ;;
@@ -58,7 +59,7 @@ case "$suite" in
     markers=serial suite_stages=chaos
     PARALLELISM[chaos]=""
     ;;
-  vllm-*) markers=newer_vllm suite_stages="contract e2e chaos" ;;
+  vllm-*) markers=newer_vllm suite_stages="contract e2e chaos simulated_cuda" ;;
   *)
     printf '[test] unknown suite or option: %s\n' "$suite" >&2
     exit 2
@@ -114,20 +115,25 @@ wait_for_checks() {
 }
 
 for stage in "${stages[@]}"; do
-  paths=("tests/$stage")
-  if [[ "$suite" == vllm-* ]]; then
+  paths=("tests/$stage") selection=$markers environment=()
+  if [[ "$stage" == simulated_cuda ]]; then
+    # The stand-ins take effect on import, so pytest starts a fork server of its own.
+    selection="" environment=(-u TESTS_FORK_SERVER SIMULATED_CUDA=1)
+  elif [[ "$suite" == vllm-* ]]; then
     # Collect only the files that use the marker: some others import modules that a newer vLLM no longer has.
     mapfile -t paths < <(grep -rl --include='test_*.py' 'mark\.newer_vllm' "tests/$stage" | sort)
     if ((${#paths[@]} == 0)); then continue; fi
   fi
-  printf '[test] %s %s: pytest -m "%s" %s\n' "$suite" "$stage" "$markers" "${pytest_args[*]}"
+  printf '[test] %s %s: pytest -m "%s" %s\n' "$suite" "$stage" "$selection" "${pytest_args[*]}"
   read -ra parallelism <<<"${PARALLELISM[$stage]}"
   pytest=pytest
   if [[ "$stage" == contract ]]; then pytest=tests.support.forked_pytest; fi # these tests import vLLM themselves
   status=0
-  .venv/bin/python -m "$pytest" --junit-xml="$reports/$stage.xml" "${parallelism[@]}" -m "$markers" "${paths[@]}" \
-    "${pytest_args[@]}" || status=$?
-  if ((status != 0 && status != 5)); then failed+=("$stage"); fi # 5: no test was selected
+  env "${environment[@]}" .venv/bin/python -m "$pytest" --junit-xml="$reports/$stage.xml" "${parallelism[@]}" \
+    -m "$selection" "${paths[@]}" "${pytest_args[@]}" || status=$?
+  # Status 5 means that no test was selected, which only a filter can excuse.
+  if ((status == 5)) && [[ -n "$selection${pytest_args[*]}" ]]; then status=0; fi
+  if ((status != 0)); then failed+=("$stage"); fi
   wait_for_checks
   if ((${#failed[@]})) && [[ -z "$keep_going" ]]; then break; fi
 done

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Repeats the tests marked `newer_vllm` with vLLM versions that have no CPU build. scripts/newer_vllm.sh makes them run.
+# Then runs tests/simulated_cuda/, the GPU worker on CPU tensors, with each of these versions.
 #
 #   scripts/test_newer.sh [VERSION...]   default: 0.35.0 0.36.0
 set -euo pipefail

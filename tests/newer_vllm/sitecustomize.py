@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import inspect
+import os
 import sys
 from dataclasses import replace
 from importlib.abc import Loader, MetaPathFinder
@@ -72,6 +73,10 @@ def keep_finder_first(installed_code: ModuleType) -> None:
     installed_code.pin_sources = keep_behind
 
 
+def treat_cpu_as_accelerator(devices: ModuleType) -> None:
+    devices.is_accelerator = lambda _: True
+
+
 PATCHED = {
     "elastic_daemon.process.installed_code": keep_finder_first,
     "elastic_daemon.vllm_compat.versions": allow_all_versions_on_cpu,
@@ -82,6 +87,10 @@ PATCHED = {
     "vllm._cpu_ops": drop_state_arguments,
 }
 REPLACED = {"elastic_daemon.rank.worker.runner_v1.cpu": Path(__file__).with_name("cpu_runner.py")}
+
+if os.environ.get("SIMULATED_CUDA"):  # see tests/simulated_cuda/
+    PATCHED["elastic_daemon.vllm_compat.devices"] = treat_cpu_as_accelerator
+    REPLACED["elastic_daemon.rank.worker.cpu"] = Path(__file__).parents[1] / "simulated_cuda/stand_ins/worker.py"
 
 
 class PatchingLoader(Loader):

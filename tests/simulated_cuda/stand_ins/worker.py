@@ -1,0 +1,52 @@
+"""Replaces `elastic_daemon/rank/worker/cpu.py`: the daemon's GPU worker, on top of vLLM's CPU worker."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from types import SimpleNamespace
+
+import torch
+from vllm.platforms import current_platform
+from vllm.v1.worker.cpu_worker import CPUWorker
+from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
+
+from elastic_daemon.patches import cpu
+from elastic_daemon.rank.distributed import nccl_bindings
+from elastic_daemon.rank.heartbeat import stream_counters
+from elastic_daemon.rank.tensor_parallel.driver import TPDriverWorker
+from tests.simulated_cuda.stand_ins import nccl, runtime
+
+
+def _load_instead(module, library) -> None:
+    """Make `ctypes.CDLL` return `library`, only in `module`."""
+    module.ctypes = SimpleNamespace(**{**vars(ctypes), "CDLL": lambda *_, **__: library})
+
+
+runtime.install()
+torch.distributed.ProcessGroupNCCL = nccl.ProcessGroupNCCL
+_load_instead(nccl_bindings, nccl.LIBRARY)
+_load_instead(stream_counters, runtime.LIBRARY)
+
+from elastic_daemon.rank.worker.gpu import ElasticGPUWorker  # noqa: E402  # it imports what was replaced above
+
+
+class HostWorker(CPUWorker):
+    """Comes between the daemon's GPU worker and vLLM's, and builds the model runner through the same hook as that."""
+
+    def init_device(self) -> None:
+        cpu.install()
+        self.device = torch.device("cpu")
+        os.environ["VLLM_DIST_IDENT"] = f"elastic-{os.getpid()}"
+        init_worker_distributed_environment(
+            self.vllm_config, self.rank, self.distributed_init_method, self.local_rank, current_platform.dist_backend
+        )
+        self._init_workspace_and_model_runner()
+
+
+class ElasticCPUWorker(ElasticGPUWorker, HostWorker):
+    pass
+
+
+class TPDriverCPUWorker(TPDriverWorker, ElasticCPUWorker):
+    pass
