@@ -29,7 +29,7 @@ from bench.lib.report import Report, Threshold, at_most, make_table, run_benchma
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.errors import ElasticError
 from elastic_daemon.frontend.requests.admission import count_engine_requests, count_prompts
-from elastic_daemon.frontend.requests.cost import MAX_BAD_WORDS_CHARS, MAX_REQUEST_ID_CHARS, find_excess_cost
+from elastic_daemon.frontend.requests.cost import MAX_REQUEST_ID_CHARS, find_excess_cost
 
 RANKS = 2
 MAX_STALL_S = 1.0
@@ -90,7 +90,7 @@ CASES: Mapping[str, Case] = {
     ),
     "schema-prompts": Case(lambda size: {**_LIST, **_schema(size)}, 32),
     "bad-words-prompts": Case(lambda size: {**_LIST, "bad_words": ["a" * size]}, 500),
-    "bad-words": Case(lambda size: {"bad_words": ["a" * size + " "]}, MAX_BAD_WORDS_CHARS - 1),
+    "bad-words": Case(lambda size: {"bad_words": ["a" * size + " "]}, 2**16),
     "unknown-batch": Case(lambda size: {"messages": [MESSAGES] * CHOICES, "new": [{}] * size}, 2**14, BATCH),
     "beams-prompts": Case(
         lambda size: {"prompt": ["add"] * 400, "n": 10, "use_beam_search": True, "session_id": "s" * size}, 2**20

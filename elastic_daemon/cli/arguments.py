@@ -180,6 +180,8 @@ METAVARS = {
     "spare_gpus": "K",
     "watchdog_flags": "FLAGS",
     "max_body_size": "BYTES",
+    "max_request_cpu": "SECONDS",
+    "max_request_memory": "BYTES",
     "host": "HOST",
     "port": "PORT",
     "more_ports": "PORT[,PORT]",

@@ -46,6 +46,8 @@ from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
 from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_request_recorder
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
+from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering
+from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.settings.tls import TlsConfig, TlsError
 from elastic_daemon.telemetry.exposition import RegistryRenderer, format_families
 from elastic_daemon.telemetry.logs import configure_logging
@@ -157,10 +159,12 @@ class ApiServer:
         deployment: Deployment,
         fork_request: ForkFrontend,
         client: BaseEngineClient,
+        sandboxes: SandboxPool,
         fetch_metrics: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         """`fetch_metrics` returns vLLM's metrics of all API servers. It is None if this is the only one."""
         self._deployment, self._fork_request, self._client = deployment, fork_request, client
+        self._sandboxes = sandboxes
         self._fetch_metrics = fetch_metrics or self.render_local_metrics
         self._has_served = False
         self._in_handover = False
@@ -184,9 +188,10 @@ class ApiServer:
         exit_on_output_handler_failure(self._llm)
         openai_app = await make_app_with_retry(deployment, self._llm)
         state = openai_app.state
+        offload_rendering(state, self._sandboxes)
         self._background = state.openai_serving_responses = BackgroundResponses(state.openai_serving_responses)
         # The middleware, from the innermost to the outermost.
-        self._gates = Gates(openai_app, deployment, self._client, settings)
+        self._gates = Gates(openai_app, deployment, self._client, settings, self._sandboxes)
         self._drain_gate = DrainGate(self._gates, openai_app.root_path, lambda: self._in_handover)
         app: ASGIApp = self._drain_gate
         if not deployment.args.disable_log_stats:
@@ -260,6 +265,7 @@ class ApiServer:
 
     async def aclose(self) -> None:
         await self._proxy.aclose()
+        self._sandboxes.close()
         self._llm.shutdown()
 
     def _make_protocol(self) -> BoundedHttpProtocol:
@@ -337,6 +343,7 @@ class ApiServer:
         self._auth.rules = _access_rules(settings)
         self._in_handover = settings.close_connections
         self._gates.apply_settings(settings)
+        self._sandboxes.limits = get_sandbox_limits(settings, self._client.vllm_config)
         self._size_limits.max_body_bytes = settings.max_body_bytes
         configure_logging(settings.log_level)
         if self._fork_request.tls is not None:

@@ -29,6 +29,8 @@ from elastic_daemon.frontend.engine.failover_client import ElasticClient, Member
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
 from elastic_daemon.frontend.requests.ledger import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
+from elastic_daemon.frontend.sandbox.offload import start_sandboxes
+from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.process.startup import enable_stack_dumps
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.config.build import Deployment
@@ -74,12 +76,12 @@ class Frontend:
     """Connects the HTTP servers, the engine client and the supervisor."""
 
     def __init__(
-        self, deployment: Deployment, fork_request: ForkFrontend, launcher: ApiServerLauncher | None = None
+        self, deployment: Deployment, fork_request: ForkFrontend, helpers: ApiServerLauncher | SandboxPool
     ) -> None:
-        """Without a `launcher` for API servers, this process serves HTTP itself."""
+        """With a launcher, API servers serve HTTP. With sandboxes, this process does."""
         self._deployment = deployment
         self._fork_request = fork_request
-        self._launcher = launcher
+        self._helpers = helpers
         self._num_lost = 0  # requests failed since the group last served
         self._ready = False
         self._has_membership = asyncio.Event()
@@ -101,12 +103,10 @@ class Frontend:
             from elastic_daemon.telemetry.tracing import AttemptTracer
 
             client.observer.traces = AttemptTracer()
-        if self._launcher is not None:
-            self._api = ApiServerPool(
-                client, self._launcher, partial(self._report_lost, reason="the API server exited")
-            )
+        if isinstance(self._helpers, ApiServerLauncher):
+            self._api = ApiServerPool(client, self._helpers, partial(self._report_lost, reason="the API server exited"))
         else:
-            self._api = ApiServer(self._deployment, request, client)
+            self._api = ApiServer(self._deployment, request, client, self._helpers)
         await self._api.prepare()
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._api.drain, "the front end is stopping")
@@ -330,4 +330,5 @@ def run_frontend(deployment: Deployment, fork_request: ForkFrontend, launcher: A
     """Run the front end in a fresh fork of the zygote, until it has drained."""
     configure_logging(fork_request.settings.log_level)  # a reload may have changed it since the zygote started
     enable_stack_dumps()
-    uvloop.run(Frontend(deployment, fork_request, launcher).run())  # as in vLLM: uvloop sends tokens with less CPU
+    helpers = launcher or start_sandboxes(deployment, fork_request.settings)
+    uvloop.run(Frontend(deployment, fork_request, helpers).run())  # as in vLLM: uvloop sends tokens with less CPU

@@ -225,6 +225,15 @@ class Settings(BaseModel):
     max_waiting: int = _reloadable(4096, ge=1, description="return 503 while this many requests await a first token")
     queue_timeout: float = _reloadable(600.0, gt=0, description="return 503 if a request would queue more seconds")
     max_body_size: int = _reloadable(64 << 20, ge=1024, description="return 413 for larger request bodies, in bytes")
+    max_request_cpu: float = _reloadable(
+        20.0, gt=0, le=3600, description="return 400 if a prompt or grammar takes more seconds of CPU time to process"
+    )
+    max_request_memory: int | None = _reloadable(
+        None,
+        ge=64 << 20,
+        le=1 << 40,
+        description="the same for bytes of memory; default: 640 MiB, more for contexts over 512k",
+    )
     experimental: bool = Field(False, description="allow configurations that are not yet tested on GPUs")
     kv_pool_size: KvPoolMode | float = Field(
         KvPoolMode.AUTO, description="GiB of host memory per rank for KV blocks that outlive it; auto: off on GPUs"

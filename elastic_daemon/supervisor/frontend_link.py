@@ -228,5 +228,7 @@ def make_frontend_settings(settings: Settings) -> FrontendSettings:
         max_waiting=settings.max_waiting,
         queue_timeout_s=settings.queue_timeout,
         max_body_bytes=settings.max_body_size,
+        max_request_cpu_s=settings.max_request_cpu,
+        max_request_memory_bytes=settings.max_request_memory,
         ignore_rank_header=settings.ignore_rank_header,
     )

@@ -127,7 +127,8 @@ class FrontendSettings:
 
     `keys` are the API keys, and `admin_key` authorizes every route. `loopback` means that the port is only reachable
     locally. `hold_timeout_s` limits how long requests are held. `max_waiting` and `queue_timeout_s` bound the admission
-    queue. `max_body_bytes`, `log_level` and `ignore_rank_header` mirror the daemon's settings.
+    queue. `max_body_bytes`, `max_request_cpu_s`, `max_request_memory_bytes`, `log_level` and `ignore_rank_header`
+    mirror the daemon's settings.
 
     `close_connections` is set during a handover to another head. Each response then closes its connection, and a
     `Drain` refuses nothing: it ends once no request has run for a few seconds.
@@ -142,6 +143,8 @@ class FrontendSettings:
     max_waiting: int
     queue_timeout_s: float
     max_body_bytes: int
+    max_request_cpu_s: float
+    max_request_memory_bytes: int | None
     ignore_rank_header: bool
     close_connections: bool = False
 

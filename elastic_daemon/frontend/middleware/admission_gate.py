@@ -18,7 +18,13 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from elastic_daemon.api.error_responses import bad_request, too_large, unavailable
 from elastic_daemon.api.route_policy import RoutePolicy, get_route_policy
 from elastic_daemon.frontend.middleware.hold_gate import ARRIVAL_TIME, HoldGate
-from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY, JsonLimits, JsonScanner, parse_json
+from elastic_daemon.frontend.middleware.json_body import (
+    IS_LARGE_BODY,
+    PARSED_BODY_KEY,
+    JsonLimits,
+    JsonScanner,
+    parse_json,
+)
 from elastic_daemon.frontend.middleware.keep_alive import KeepAliveSender
 from elastic_daemon.frontend.requests.admission import (
     DEFAULT_RETRY_AFTER_S,
@@ -105,7 +111,7 @@ class AdmissionGate:
             if policy.needs_rank:
                 await self._serve_generation(policy, scope, receive, send, stream)
             elif scope["method"] == "POST":
-                body = await self._read_body(scope, receive)
+                body = await self._read_body(receive)
                 scope = _with_parsed_body(scope, body)
                 self._count_requests(scope.get(PARSED_BODY_KEY))
                 await self._app(scope, _replay_body(body, receive), send)
@@ -129,7 +135,7 @@ class AdmissionGate:
         finish = queue.start_http_request(now, self._fail_requests, admitted=not self._options.use_priority)
         try:
             with hold_gate.limit_memory(receive, lambda: self._reserve(policy, scope)) as limited_receive:
-                body = await self._read_body(scope, limited_receive)
+                body = await self._read_body(limited_receive)
                 parsed_scope = _with_parsed_body(scope, body)
                 self._reserve(policy, parsed_scope)
                 if not hold_gate.is_serving():
@@ -157,10 +163,8 @@ class AdmissionGate:
             raise RejectedError(bad_request(message))
         return count
 
-    async def _read_body(self, scope: Scope, receive: Receive) -> bytes:
+    async def _read_body(self, receive: Receive) -> bytes:
         """Reject a body that exceeds the JSON limits while it arrives, because parsing it would stall all clients."""
-        # A render route parses the same request as the route that it extends. The router ignores a final newline.
-        limits = self._options.json_limits.for_path(scope["path"].removesuffix("\n").removesuffix("/render"))
         scanner, chunks, more = JsonScanner(), [], True
         while more:
             message = await receive()
@@ -168,10 +172,11 @@ class AdmissionGate:
                 raise ClientDisconnect
             chunks.append(chunk := bytes(message.get("body", b"")))
             scanner.feed(chunk)
-            if (violation := scanner.find_violation(limits)) is not None:
+            if (violation := scanner.find_violation(self._options.json_limits)) is not None:
                 reason = f"the request body is too expensive to parse: {violation}; split it into several requests"
                 raise RejectedError(too_large(reason))
             more = message.get("more_body", False)
+        IS_LARGE_BODY.set(scanner.is_large)
         return b"".join(chunks)
 
 

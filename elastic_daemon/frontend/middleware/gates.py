@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from argparse import Namespace
+from functools import partial
 
 from fastapi import FastAPI
 from starlette.types import Receive, Scope, Send
@@ -18,6 +19,8 @@ from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parse
 from elastic_daemon.frontend.openai_app import fail_requests
 from elastic_daemon.frontend.requests.admission import DISPLACED_REASON, AdmissionLimits
 from elastic_daemon.frontend.requests.availability import NotServedError
+from elastic_daemon.frontend.sandbox.offload import validate_in_sandbox
+from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire.frontend_messages import FrontendSettings
 
@@ -29,7 +32,12 @@ class Gates:
     """vLLM's application behind admission control, the hold gate and the limits on JSON bodies."""
 
     def __init__(
-        self, openai_app: FastAPI, deployment: Deployment, client: BaseEngineClient, settings: FrontendSettings
+        self,
+        openai_app: FastAPI,
+        deployment: Deployment,
+        client: BaseEngineClient,
+        settings: FrontendSettings,
+        sandboxes: SandboxPool,
     ) -> None:
         self._client, self._queue = client, client.observer.queue
         args, config = deployment.args, deployment.config
@@ -40,7 +48,7 @@ class Gates:
             keep_alive_s=args.sse_keep_alive_interval if 0 < args.sse_keep_alive_interval < math.inf else None,
         )
         openai_app.state.args = Namespace(**vars(args) | {"sse_keep_alive_interval": 0})  # the gate sends them
-        reuse_parsed_body(openai_app)
+        reuse_parsed_body(openai_app, partial(validate_in_sandbox, sandboxes))
         self._admission_gate = AdmissionGate(
             CostGate(openai_app),
             self._queue,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import codecs
 import json
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, replace
+from contextvars import ContextVar
+from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final
 
@@ -25,11 +26,11 @@ MAX_STRINGS = 1 << 18
 MAX_CONTAINERS = 1 << 15
 MAX_VALUES = 1 << 21
 
-MAX_RESPONSES_CONTAINERS = 1 << 13
-"""On /v1/responses, each conversation item is validated against about 30 types, which takes 0.1 to 0.3 ms."""
+LARGE_BODY_BYTES, LARGE_BODY_VALUES = 16 << 10, 512
+"""Validating a value against a union of many types can take 0.3 ms, and tokenizing a kilobyte 1 ms."""
 
-MAX_TOKENIZE_BYTES = 2 << 20
-"""A single thread tokenizes all texts, at 1 to 2 MB/s. Prompts on other routes are limited by the context length."""
+IS_LARGE_BODY: ContextVar[bool] = ContextVar("IS_LARGE_BODY", default=False)
+"""Whether the current request exceeds one of those sizes, so that a sandbox must process it."""
 
 _BRACKETS = b"[]{}"
 _NON_BRACKETS = bytes(set(range(256)) - set(_BRACKETS))
@@ -44,23 +45,11 @@ class JsonLimits:
     strings: int = MAX_STRINGS
     containers: int = MAX_CONTAINERS
     depth: int = MAX_DEPTH
-    max_bytes: int | None = None
-    """A route's own size limit, in addition to the general one."""
-    max_model_len: int = 0
-    """Limits grow with the context length, because a conversation that fits cannot be split into several requests."""
 
     @classmethod
     def for_model_len(cls, max_model_len: int) -> JsonLimits:
-        return cls(values=max(MAX_VALUES, 2 * max_model_len), max_model_len=max_model_len)
-
-    def for_path(self, path: str) -> JsonLimits:
-        """Return the stricter limits of expensive routes. `path` may start with `--root-path`."""
-        if path.endswith("/v1/responses"):
-            limit = max(MAX_RESPONSES_CONTAINERS, self.max_model_len // 16)
-            return replace(self, containers=min(self.containers, limit))
-        if path.endswith("/tokenize"):
-            return replace(self, max_bytes=max(MAX_TOKENIZE_BYTES, 8 * self.max_model_len))
-        return self
+        """A prompt of token ids that fits the context cannot be split into several requests."""
+        return cls(values=max(MAX_VALUES, 2 * max_model_len))
 
 
 class JsonScanner:
@@ -107,11 +96,13 @@ class JsonScanner:
         depths = list(accumulate(map(_DEPTH_DELTA.__getitem__, brackets), initial=self.depth))
         self.depth, self.max_depth = depths[-1], max(self.max_depth, *depths)
 
+    @property
+    def is_large(self) -> bool:
+        return self.size > LARGE_BODY_BYTES or self.commas + self.containers > LARGE_BODY_VALUES
+
     def find_violation(self, limits: JsonLimits) -> str | None:
         """Describe the limit that the body exceeds so far, or return None."""
         strings, values = self.quotes // 2, self.commas + self.containers
-        if limits.max_bytes is not None and self.size > limits.max_bytes:
-            return f"it has more than {limits.max_bytes} bytes"
         if self.max_depth > limits.depth:
             return f"lists and objects are nested more than {limits.depth} deep"
         if self.containers > limits.containers:
@@ -141,17 +132,22 @@ def find_lone_surrogate(content: Mapping[str, Any]) -> str | None:
     return None
 
 
-def reuse_parsed_body(app: FastAPI) -> None:
-    """Make the routes of `app` use the body in `PARSED_BODY_KEY`, if it is there."""
+def reuse_parsed_body(app: FastAPI, validate_large: Callable[[APIRoute, Request], Awaitable[Any]]) -> None:
+    """Make the routes of `app` use the body in `PARSED_BODY_KEY`, or for a large one the result of `validate_large`."""
+
+    def wrap_handler(route: APIRoute) -> Callable[[Request], Awaitable[Response]]:
+        handler = route.get_route_handler()
+
+        async def handle(request: Request) -> Response:
+            if PARSED_BODY_KEY in request.scope and IS_LARGE_BODY.get():
+                del request.scope[PARSED_BODY_KEY]
+                request._json = await validate_large(route, request)
+            elif PARSED_BODY_KEY in request.scope:
+                request._json = request.scope.pop(PARSED_BODY_KEY)
+            return await handler(request)
+
+        return handle
+
     for route in app.routes:
         if isinstance(route, APIRoute) and route.body_field is not None:
-            patches.apply("http.parse_body_once", route, app=request_response(_wrap_handler(route.get_route_handler())))
-
-
-def _wrap_handler(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
-    async def handle(request: Request) -> Response:
-        if PARSED_BODY_KEY in request.scope:
-            request._json = request.scope.pop(PARSED_BODY_KEY)
-        return await handler(request)
-
-    return handle
+            patches.apply("http.parse_body_once", route, app=request_response(wrap_handler(route)))

@@ -18,9 +18,6 @@ import msgspec
 MAX_REQUEST_ID_CHARS = 1024
 """The id is also repeated for each token: in the rank's output, and in the streamed chunk."""
 
-MAX_BAD_WORDS_CHARS = 1 << 16
-"""vLLM tokenizes bad words before it limits them, in one call on the event loop."""
-
 MAX_BODY_COPY_BYTES = 128 << 20
 MAX_PROMPT_COPY_BYTES = 256 << 20
 FREE_CHOICES = 8
@@ -66,9 +63,6 @@ def find_excess_cost(
     for request_id in (content.get("request_id"), *(value for name, value in headers if name == b"x-request-id")):
         if isinstance(request_id, str | bytes) and len(request_id) > MAX_REQUEST_ID_CHARS:
             return f"the request id has {len(request_id)} characters, but the limit is {MAX_REQUEST_ID_CHARS}"
-    words = content.get("bad_words")
-    if isinstance(words, list) and sum(len(word) for word in words if isinstance(word, str)) > MAX_BAD_WORDS_CHARS:
-        return f"bad_words have more than {MAX_BAD_WORDS_CHARS} characters"
     if prompts * choices == 1:
         return None
     copies = list(estimate_copies(content, prompts, choices).items())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -19,6 +20,9 @@ from elastic_daemon.vllm_compat.tensor_checks import find_invalid_value
 
 MAX_ALLOWED_TOKEN_IDS, MAX_LOGIT_BIAS_TOKENS, MAX_STOP_TOKEN_IDS = 1024, 1024, 128
 """The per-request limits of model runner V2's tables. They are copied because their module imports kernels."""
+
+MAX_PARAMS_BYTES = 512 << 10
+"""The front end and a rank copy a request's sampling parameters, and consult some of them for every token."""
 
 SEED_RANGE = 1 << 64
 
@@ -41,6 +45,20 @@ def validate_runner_limits(params: SamplingParams) -> None:
     ):
         if count > limit:
             raise VLLMValidationError(f"{name} has {count} {unit}, but the limit is {limit}", parameter=name)
+
+
+def validate_params_cost(params: SamplingParams, tokenizer: Any) -> None:
+    """Raise VLLMValidationError if sampling parameters, apart from a grammar, are too large. Call this in a sandbox."""
+    if tokenizer is not None:
+        params.update_from_tokenizer(tokenizer)  # bad words count with their tokens
+    fields = msgspec.structs.asdict(params) | {"structured_outputs": None}
+    sizes = {name: len(pickle.dumps(value)) for name, value in fields.items()}
+    if (size := sum(sizes.values())) > MAX_PARAMS_BYTES:
+        largest = max(sizes, key=sizes.__getitem__).lstrip("_")
+        raise VLLMValidationError(
+            f"the sampling parameters, mostly {largest}, take {size >> 10} KiB, but the limit is "
+            f"{MAX_PARAMS_BYTES >> 10} KiB"
+        )
 
 
 def wrap_seed(params: SamplingParams | None) -> None:

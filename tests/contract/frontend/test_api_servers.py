@@ -297,7 +297,7 @@ async def test_request_fails_if_it_cannot_be_sent(harness, monkeypatch):
     def encode(_):
         raise MemoryError
 
-    front = Frontend(None, None)
+    front = Frontend(None, None, None)
     front._client, front._api = harness.client, harness.api
     fail_loop = asyncio.create_task(front._fail_unsent_loop())
     await harness.serve()
@@ -574,7 +574,7 @@ async def test_cache_gauge_follows_membership(harness):
     written = (*parse_families('# TYPE vllm:cache_config_info gauge\nvllm:cache_config_info{engine="0"} 1\n'),)
     harness.api._processes[0].metrics = written
     harness.client.vllm_config.model_config = Mock(max_model_len=1)
-    single = ApiServer(None, None, harness.client)
+    single = ApiServer(None, None, harness.client, None)
     single.exposition = Mock(collect=lambda: written)
     ready = {item: make_ready_response(None, num_gpu_blocks=item, kv_cache_size_tokens=16 * item) for item in (1, 2, 4)}
     for epoch, ranks, expected in (

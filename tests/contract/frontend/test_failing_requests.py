@@ -106,7 +106,7 @@ async def test_all_choices_fail_together(state: RequestState) -> None:
 
 async def test_failing_all_counts_each_once(state: RequestState) -> None:
     queues = [state.admit("one"), state.admit("several", n=2)]
-    frames, api = set(), ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
+    frames, api = set(), ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client, None)
     api._llm = state.llm
     assert await api.fail_requests(None, "too late") == 3
     for queue in queues:
@@ -123,7 +123,7 @@ class FakeFrontend(Frontend):
 
     def __init__(self, state: RequestState, writer: asyncio.StreamWriter) -> None:
         super().__init__(cast(Deployment, None), cast(ForkFrontend, None))
-        api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
+        api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client, None)
         api._llm, api._gates = state.llm, Mock(rejection_reason=lambda: None)
         api._drain_gate, api._server = Mock(close_reason=None), Mock(should_exit=False)
         self._client, self._api, self._writer = state.client, api, writer

@@ -39,7 +39,7 @@ class Server:
         deployment = Mock(args=SimpleNamespace(root_path=None, sse_keep_alive_interval=keep_alive_s))
         deployment.config.model_config.max_model_len, deployment.config.scheduler_config.policy = 2048, policy
         client = Mock(availability=self.availability, shared_counts=None, observer=Mock(queue=self.queue))
-        self.gates = Gates(self.app, deployment, client, make_frontend_settings(Settings(**settings)))
+        self.gates = Gates(self.app, deployment, client, make_frontend_settings(Settings(**settings)), None)
 
     async def _handle(self, request: Request):
         content = json.loads(await request.body() or b"{}")
@@ -96,8 +96,6 @@ async def test_routes_without_a_rank_pass_a_full_queue_and_a_hold():
         assert (await http.post("/unknown", json={})).is_success, "it reaches the application"
         for path in ("/tokenize", "/v1/responses/resp_1/cancel", "/v1/completions/render"):
             assert (await http.post(path, content=b"[" * 1000)).status_code == 413
-        for path in ("/v1/responses/render", "/v1/responses/render%0A"):
-            assert (await http.post(path, json={"input": [{}] * 10_000})).status_code == 413
         assert (await http.post("/v1/completions/render", json={"prompt": ["a", "b"]})).status_code == 400
         assert (server.queue.waiting, server.queue.num_rejected) == (1, 5)
         server.availability.start_serving()

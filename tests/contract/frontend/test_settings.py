@@ -29,14 +29,16 @@ from elastic_daemon.wire.frontend_messages import FrontendHello, SettingsApplied
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 from tests.support.certificates import write_self_signed
 
+CONFIG = SimpleNamespace(model_config=SimpleNamespace(max_model_len=2048))
+
 
 class FakeFrontend(Frontend):
     """A front end without engines or a running HTTP server."""
 
     def __init__(self, writer: asyncio.StreamWriter, control: Path) -> None:
-        super().__init__(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(control_socket=str(control))))
-        client: Any = SimpleNamespace(availability=SimpleNamespace())
-        api: Any = ApiServer(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(tls=None)), client)
+        super().__init__(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(control_socket=str(control))), None)
+        client: Any = SimpleNamespace(availability=SimpleNamespace(), vllm_config=CONFIG)
+        api: Any = ApiServer(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(tls=None)), client, Mock())
         api._auth, api._gates, api._size_limits = SimpleNamespace(), Mock(), SimpleNamespace()
         api._proxy = ControlProxy(cast(ASGIApp, None), str(control), api.render_local_metrics, api._serving_status)
         api._server = uvicorn.Server(uvicorn.Config("no.app:app"))
@@ -94,7 +96,7 @@ async def test_new_server_waits_for_valid_certificate(fixed, monkeypatch, tmp_pa
     monkeypatch.setattr("elastic_daemon.vllm_compat.checkpoint.auxiliary_files.MAX_RETRY_DELAY_S", 0)
     cert, key = write_self_signed(tmp_path)
     key.write_text("")
-    api = ApiServer(None, SimpleNamespace(tls=TlsConfig(str(cert), str(key))), None)
+    api = ApiServer(None, SimpleNamespace(tls=TlsConfig(str(cert), str(key))), None, None)
     api._proxy, api._server = AsyncMock(), AsyncMock(should_exit=False)
     with capture_logs() as logs:
         serving = asyncio.create_task(api.serve())
@@ -115,7 +117,9 @@ def tls_server(monkeypatch, tmp_path):
     """An API server that has loaded its certificate."""
     monkeypatch.setattr("elastic_daemon.frontend.http_server.configure_logging", Mock())
     cert, key = write_self_signed(tmp_path)
-    api = ApiServer(None, SimpleNamespace(tls=(tls := TlsConfig(str(cert), str(key), str(cert)))), Mock())
+    api = ApiServer(
+        None, SimpleNamespace(tls=(tls := TlsConfig(str(cert), str(key), str(cert)))), Mock(vllm_config=CONFIG), Mock()
+    )
     api._auth = api._gates = api._size_limits = Mock()
     api._server = uvicorn.Server(uvicorn.Config(lambda: None, log_config=None, **tls.uvicorn_options))
     api._server.config.load()

@@ -18,6 +18,12 @@ SERVER = (
         "vLLM's own handlers",
         ("engine_client", "state", "args", "supported_tasks"),
     ),
+    ReliedOn(
+        f"{_SERVE}.launchers.render.app_state.init_render_app_state",
+        "the renderer of the sandboxes",
+        ("vllm_config", "state", "args"),
+    ),
+    ReliedOn("vllm.renderers.params.TokenizeParams._text_len_check", "wrapped", ("self", "tokenizer", "text")),
     ReliedOn(f"{_SERVE}.launchers.utils.server_utils.lifespan", "vLLM's own start and stop", ("app",)),
     ReliedOn(f"{_SERVE}.generate.api_router.register_generate_api_routers", "served routes", ("app",)),
     ReliedOn(f"{_SERVE}.openai.models.api_router.attach_router", "served routes", ("app",)),

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.frontend.middleware.json_body import MAX_TOKENIZE_BYTES, JsonLimits, JsonScanner, parse_json
+from elastic_daemon.frontend.middleware.json_body import JsonLimits, JsonScanner, parse_json
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(),
@@ -82,26 +82,15 @@ def test_limit_violations(body: Any, excess: str | None) -> None:
         assert violation is None if excess is None else excess in violation
 
 
-def test_expensive_routes_have_stricter_limits() -> None:
-    default = JsonLimits()
-    assert default.for_path("/v1/completions") == default.for_path("/v1/chat/completions") == default
-    assert default.for_path("/v1/responses").containers < default.containers
-    text = json.dumps({"prompt": "x" * MAX_TOKENIZE_BYTES}).encode()
-    scanner = scan(text, 1 << 16)
-    assert scanner.find_violation(default) is None
-    assert f"{MAX_TOKENIZE_BYTES} bytes" in scanner.find_violation(default.for_path("/tokenize"))
+@pytest.mark.parametrize(
+    ("content", "is_large"),
+    [({"prompt": "x" * 8000, "stop": ["a"] * 100}, False), ({"prompt": "x" * 20_000}, True), ([[]] * 600, True)],
+)
+def test_size_or_structure_makes_a_body_large(content, is_large):
+    assert scan(json.dumps(content).encode(), 1000).is_large is is_large
 
 
-def test_root_path_does_not_change_limits() -> None:
-    for path in ("/tokenize", "/v1/responses"):
-        assert JsonLimits().for_path(f"/llm{path}") == JsonLimits().for_path(path) != JsonLimits()
-    assert JsonLimits().for_path("/detokenize") == JsonLimits()
-
-
-def test_limits_grow_with_context_length():
-    scanner, long = JsonScanner(), JsonLimits.for_model_len(1 << 20)
-    message = {"role": "assistant", "content": [{"text": "word " * 300, "annotations": [], "logprobs": []}]}
-    scanner.feed(json.dumps({"input": [message] * 2000}).encode())
-    for path in ("/tokenize", "/v1/responses"):
-        assert scanner.find_violation(JsonLimits.for_model_len(1 << 17).for_path(path)) is not None
-        assert scanner.find_violation(long.for_path(path)) is None
+def test_token_ids_of_a_long_context_fit():
+    scanner = scan(b"[" + b"1," * (3 << 20) + b"1]", 1 << 16)
+    assert scanner.find_violation(JsonLimits.for_model_len(1 << 17)) is not None
+    assert scanner.find_violation(JsonLimits.for_model_len(1 << 22)) is None

@@ -26,7 +26,7 @@ async def test_body_is_parsed_once_and_still_validated() -> None:
     async def complete(completion: Completion, request: Request) -> dict[str, int]:
         return {"length": len(completion.prompt), "bytes": len(await request.body())}
 
-    reuse_parsed_body(app)
+    reuse_parsed_body(app, validate_large=None)
     queue = AdmissionQueue()
     queue.dequeue_rate.set_serving(True, time.monotonic())
     transport = httpx.ASGITransport(make_gate(app, queue, AdmissionLimits(16, 600.0)))

@@ -12,7 +12,6 @@ from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY
 from elastic_daemon.frontend.requests.cost import (
     CURRENT_BUDGET,
     FREE_CHOICES,
-    MAX_BAD_WORDS_CHARS,
     MAX_PROMPT_COPY_BYTES,
     MAX_REQUEST_ID_CHARS,
     TIME_SLICE_S,
@@ -81,9 +80,8 @@ async def test_every_field_counts_per_prompt_and_choice(copies, name, value):
         {"messages": [MESSAGES] * 512, "prompt": MIB},
         {"prompt": "a", "n": 64, "stop": MIB + "\U0001f600"},
         {"prompt": "\x01" * 2**20, "n": 64},
-        {"prompt": "a", "bad_words": ["a" * MAX_BAD_WORDS_CHARS, "a"]},
     ],
-    ids=["name", "sum", "prompt", "role", "ignored_prompt", "wide_text", "escapes", "bad_words"],
+    ids=["name", "sum", "prompt", "role", "ignored_prompt", "wide_text", "escapes"],
 )
 async def test_expensive_request_gets_a_short_error(content):
     response = await post(content)

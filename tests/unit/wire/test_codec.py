@@ -25,7 +25,7 @@ from elastic_daemon.wire.copy_messages import KnownCopies
 PLACEMENT = Placement(3, {0: np.array([[0, 1]]), 2: np.array([[2, -1]])})
 LOADS = (SlotLoad(2, 0, 1, 0, -1, Source.HOST), SlotLoad(2, 0, 0, 2, 1, Source.PEER))
 EXPERT_MAP = r.to_expert_map(PLACEMENT.columns[2])
-SETTINGS = f.FrontendSettings(("one", "two"), None, True, 60.0, "info", 10, 5.0, 4096, False)
+SETTINGS = f.FrontendSettings(("one", "two"), None, True, 60.0, "info", 10, 5.0, 4096, 20.0, None, False)
 
 SNAPSHOT = p.ControllerSnapshot(
     3, 7, (p.RankSnapshot(2, 7, 1, ("GPU-2@b",), True),), {0: "lost"}, (0, 2), {}, (), True, 1, None, True, None, None

@@ -1,0 +1,1 @@
+"""Sandboxes: disposable processes with a CPU time and memory limit, for work whose cost a client controls."""

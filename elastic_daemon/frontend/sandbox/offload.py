@@ -1,0 +1,153 @@
+"""Moves the validation and rendering of large requests into sandboxes.
+
+Rendering is everything between a validated body and token ids: chat templates, tokenization, and fetching and decoding
+media. A small text request stays in the API server, because its size bounds its cost, and it would only get slower.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import socket
+from argparse import Namespace
+from collections.abc import Awaitable, Callable, Iterable
+from functools import cache, partial
+from typing import Any
+
+from fastapi.exceptions import RequestValidationError
+from fastapi.routing import APIRoute
+from pydantic import BaseModel, TypeAdapter, ValidationError
+from starlette.datastructures import State
+from starlette.requests import Request
+from vllm.config import VllmConfig
+from vllm.entrypoints.launchers.render.app_state import init_render_app_state
+from vllm.exceptions import VLLMValidationError
+
+from elastic_daemon import patches
+from elastic_daemon.frontend.middleware.json_body import IS_LARGE_BODY, parse_json
+from elastic_daemon.frontend.requests.availability import NotServedError
+from elastic_daemon.frontend.requests.validation import validate_params_cost
+from elastic_daemon.frontend.sandbox.jobs import SandboxLimits
+from elastic_daemon.frontend.sandbox.long_text import cut_text_before_tokenizing
+from elastic_daemon.frontend.sandbox.pool import (
+    MAX_SANDBOXES,
+    JobTooExpensiveError,
+    SandboxPool,
+    SandboxUnavailableError,
+)
+from elastic_daemon.frontend.sandbox.zygote import start_zygote
+from elastic_daemon.vllm_compat import multimodal
+from elastic_daemon.vllm_compat.config.build import Deployment
+from elastic_daemon.wire.frontend_messages import FrontendSettings
+
+RENDER_METHODS = ("render_chat", "render_completion", "render_responses", "preprocess_chat", "preprocess_completion")
+"""The methods of vLLM's `OnlineRenderer` that routes call. Each takes the request first, and may modify it."""
+
+DEFAULT_MEMORY_BYTES = 640 << 20
+MEMORY_PER_CONTEXT_TOKEN = 1280
+"""A prompt that fits must be served. Tokenizing English text takes about 600 bytes per token."""
+
+MAX_VALIDATION_ERRORS = 100
+
+
+def get_sandbox_limits(settings: FrontendSettings, config: VllmConfig) -> SandboxLimits:
+    default = max(DEFAULT_MEMORY_BYTES, MEMORY_PER_CONTEXT_TOKEN * config.model_config.max_model_len)
+    return SandboxLimits(settings.max_request_cpu_s, settings.max_request_memory_bytes or default)
+
+
+def start_sandboxes(
+    deployment: Deployment, settings: FrontendSettings, inherited: Iterable[socket.socket] = ()
+) -> SandboxPool:
+    """Call this before any thread starts. The sandboxes close the `inherited` sockets."""
+    mm_config = deployment.config.model_config.multimodal_config
+    cache_gib = mm_config.mm_processor_cache_gb / MAX_SANDBOXES if mm_config is not None else 0
+    zygote = start_zygote(partial(_make_state, deployment, cache_gib), int(cache_gib * 2**30), inherited)
+    return SandboxPool(zygote, get_sandbox_limits(settings, deployment.config))
+
+
+def _make_state(deployment: Deployment, cache_gib: float) -> State:
+    """Build the state of vLLM's render server, which needs no engine."""
+    os.environ["TOKENIZERS_PARALLELISM"] = "false"  # forks would lose the threads
+    if (mm_config := deployment.config.model_config.multimodal_config) is not None:
+        mm_config.mm_processor_cache_gb, mm_config.mm_ipc_gpu_memory_gb = cache_gib, 0
+    state, args = State(), Namespace(**vars(deployment.args) | {"tool_server": None})
+    with multimodal.processor_only_mm_cache():
+        asyncio.run(init_render_app_state(deployment.config, state, args))
+    cut_text_before_tokenizing()
+    return state
+
+
+async def run_for_request(sandboxes: SandboxPool, activity: str, function: Callable[..., Any], *args: Any) -> Any:
+    """Like `SandboxPool.run`, with errors that vLLM's routes turn into 400 and 503."""
+    try:
+        return await sandboxes.run(activity, function, *args)
+    except JobTooExpensiveError as error:
+        raise VLLMValidationError(str(error)) from None
+    except SandboxUnavailableError as error:
+        raise NotServedError(str(error)) from None
+
+
+async def validate_in_sandbox(sandboxes: SandboxPool, route: APIRoute, request: Request) -> Any:
+    """Return the body as the route's model, which FastAPI then accepts without validating it again."""
+    assert route.body_field is not None
+    annotation = route.body_field.field_info.annotation
+    return await run_for_request(sandboxes, "validating the request", _validate, annotation, await request.body())
+
+
+def _validate(_: State, annotation: Any, body: bytes) -> Any:
+    try:
+        return _get_adapter(annotation).validate_python(parse_json(body), from_attributes=True)
+    except ValidationError as error:
+        errors = error.errors(include_url=False, include_input=False)[:MAX_VALIDATION_ERRORS]
+    raise RequestValidationError([{**error, "loc": ("body", *error["loc"])} for error in errors])
+
+
+_get_adapter = cache(TypeAdapter)
+
+
+def offload_rendering(state: State, sandboxes: SandboxPool) -> None:
+    """Patch the renderers in the `state` of vLLM's application."""
+    config, online = state.vllm_config, state.online_renderer
+    if multimodal.decodes_video_on_gpu(config):  # CUDA cannot run under a sandbox's memory limit
+        return
+    # A few bytes can describe a huge image or tensor.
+    takes_media = config.model_config.supports_multimodal_inputs or config.model_config.enable_prompt_embeds
+
+    def offload(name: str, inline: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        async def render(request: BaseModel, *args: Any, **kwargs: Any) -> Any:
+            if not (takes_media or IS_LARGE_BODY.get()):
+                return await inline(request, *args, **kwargs)
+            job = (_render, config.model_config.max_model_len, name, request, args, kwargs)
+            result, adjusted = await run_for_request(sandboxes, "processing the prompt", *job)
+            request.__setstate__(adjusted.__getstate__())
+            return result
+
+        return render
+
+    def offload_tokens(inline: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        def process(*args: Any) -> Awaitable[Any]:
+            if IS_LARGE_BODY.get():
+                return run_for_request(sandboxes, "detokenizing", _process_tokens, *args)
+            return inline(*args)
+
+        return process
+
+    patches.wrap("frontend.sandboxed_rendering", online, **{name: partial(offload, name) for name in RENDER_METHODS})
+    patches.wrap("frontend.sandboxed_rendering", online.renderer, tokenize_prompt_async=offload_tokens)
+
+
+async def _render(
+    state: State, max_model_len: int, name: str, request: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[Any, BaseModel]:
+    online = state.online_renderer
+    online.model_config.max_model_len = max_model_len  # ranks may have lowered it
+    online.renderer.api_process_rank = secrets.randbits(64)  # as in `make_llm`
+    result = await getattr(online, name)(request, *args, **kwargs)
+    if hasattr(request, "to_sampling_params") and not getattr(request, "use_beam_search", False):
+        validate_params_cost(request.to_sampling_params(1, {}), online.renderer.tokenizer)
+    return result, request
+
+
+async def _process_tokens(state: State, *args: Any) -> Any:
+    return await state.online_renderer.renderer.tokenize_prompt_async(*args)

@@ -1,0 +1,127 @@
+"""The sandbox zygote, which forks sandboxes for one API server, because a process with threads cannot.
+
+Each sandbox comes with a status socket. The zygote sends its wait status there, and kills it if the other end closes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import gc
+import os
+import selectors
+import signal
+import socket
+import struct
+import traceback
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import structlog
+
+from elastic_daemon.frontend.sandbox.process import serve_jobs
+from elastic_daemon.process.startup import set_process_title
+from watchdog.system.linux import die_with_parent, pidfd_open
+
+log = structlog.get_logger(__name__)
+
+WAIT_STATUS = struct.Struct("<i")
+
+
+def start_zygote(
+    make_state: Callable[[], Any], cache_bytes: int = 0, inherited: Iterable[socket.socket] = ()
+) -> socket.socket:
+    """Fork the zygote, and return the socket for its requests. Call this before any thread starts.
+
+    `make_state` builds what all jobs share, and must leave no threads. Its caches may grow to `cache_bytes` in each
+    sandbox. The zygote closes the `inherited` sockets.
+    """
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+
+    def run() -> int:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a draining API server still needs its sandboxes
+        state = make_state()
+        gc.freeze()
+        _Zygote(theirs, state, cache_bytes).run()
+        return 0
+
+    with theirs:
+        _fork("sandbox zygote", run, (ours, *inherited))
+    return ours
+
+
+def _fork(title: str, run: Callable[[], int], inherited: Iterable[Any]) -> int:
+    parent = os.getpid()
+    if pid := os.fork():
+        return pid
+    status = 1
+    try:
+        die_with_parent(parent)
+        for file in inherited:
+            file.close()
+        set_process_title(title)
+        status = run()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(status)
+
+
+@dataclass(frozen=True)
+class _Child:
+    pid: int
+    status: socket.socket
+
+
+class _Zygote:
+    def __init__(self, requests: socket.socket, state: Any, cache_bytes: int) -> None:
+        self._requests, self._state, self._cache_bytes = requests, state, cache_bytes
+        self._selector = selectors.PollSelector()
+        self._selector.register(requests, selectors.EVENT_READ)
+
+    def run(self) -> None:
+        """Serve until the API server closes its socket."""
+        while True:
+            key, _ = self._selector.select()[0]  # handling one event can make the next one stale
+            if key.fileobj is self._requests:
+                data, fds, _, _ = socket.recv_fds(self._requests, 1, 2, socket.MSG_CMSG_CLOEXEC)
+                if not data:
+                    return
+                self._start([socket.socket(fileno=fd) for fd in fds])
+            elif key.fileobj is key.data.status:
+                self._selector.unregister(key.fileobj)
+                os.kill(key.data.pid, signal.SIGKILL)
+            else:
+                self._reap(key.data, key.fd)
+
+    def _start(self, sockets: list[socket.socket]) -> None:
+        """If this fails, the status socket closes without a status."""
+        with contextlib.ExitStack() as to_close:
+            for sock in sockets:
+                to_close.enter_context(sock)
+            try:
+                jobs, status = sockets  # the kernel drops descriptors beyond the limit
+                others = [key.data.status for key in self._selector.get_map().values() if key.data]
+                pid = _fork("sandbox", lambda: self._serve(jobs), (self._requests, status, *others))
+            except (OSError, ValueError) as error:
+                log.warning("sandbox_not_forked", error=str(error))
+                return
+            jobs.close()
+            to_close.pop_all()
+        for source in (status, pidfd_open(pid)):
+            self._selector.register(source, selectors.EVENT_READ, _Child(pid, status))
+
+    def _serve(self, jobs: socket.socket) -> int:
+        faulthandler.disable()  # a crash here is the client's error, which it gets in the response
+        with contextlib.suppress(ConnectionError):
+            return serve_jobs(jobs, self._state, self._cache_bytes)
+        return 0
+
+    def _reap(self, child: _Child, pidfd: int) -> None:
+        self._selector.unregister(pidfd)
+        os.close(pidfd)
+        with contextlib.suppress(KeyError):
+            self._selector.unregister(child.status)
+        with child.status, contextlib.suppress(ConnectionError):
+            child.status.send(WAIT_STATUS.pack(os.waitpid(child.pid, 0)[1]))
