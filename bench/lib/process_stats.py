@@ -50,7 +50,7 @@ class ProcessStats:
 
 def parse_role(title: str) -> str:
     """Return the role of the daemon process with this command line, or "" if it is unknown."""
-    if match := re.match(rf"elastic-daemon: ({MASTER_ROLE}|supervisor|front end|zygote)\b", title):
+    if match := re.match(rf"elastic-daemon: ({MASTER_ROLE}|supervisor|front end|zygote|sandbox zygote)\b", title):
         return match[1]
     if title.startswith("elastic-daemon: rank "):
         return RANK_ROLE

@@ -1,0 +1,139 @@
+"""Requests whose cost comes from several fields together, or from what a field means, so a search would miss them."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from elastic_daemon.frontend.requests.admission import count_engine_requests, count_prompts
+from elastic_daemon.frontend.requests.cost import MAX_REQUEST_ID_CHARS, find_excess_cost
+
+COMPLETIONS, CHAT, BATCH = "/v1/completions", "/v1/chat/completions", "/v1/chat/completions/batch"
+RESPONSES = "/v1/responses"
+SERVE_FLAGS = ("--enable-auto-tool-choice", "--tool-call-parser", "hermes")
+CHOICES, PROMPTS = 4000, 1024
+HEADERS = [(b"content-type", b"application/json"), (b"x-padding", b"x" * 256)]
+"""The padding stands for the headers that the HTTP client adds."""
+MESSAGES = [{"role": "user", "content": "add 1 + 2"}]
+SERVED, REFUSED, EITHER = (200,), (400,), (200, 400)
+
+
+@dataclass(frozen=True)
+class Case:
+    make_fields: Callable[[int], dict[str, Any]]
+    max_size: int = 1
+    """The largest argument of `make_fields` that the other limits allow."""
+    path: str = COMPLETIONS
+    statuses: tuple[int, ...] = SERVED
+
+    def make_body(self) -> dict[str, Any]:
+        """Return the largest body that the limit on copies allows."""
+        size = self.max_size
+        if self.statuses == SERVED and self._is_rejected(size):
+            size = bisect_left(range(size), True, key=self._is_rejected) - 1
+        return self._body(size)
+
+    def _body(self, size: int) -> dict[str, Any]:
+        if self.path == RESPONSES:
+            return {"input": "add 1 + 2", "max_output_tokens": 2, **self.make_fields(size)}
+        prompt = {"prompt": "add 1 + 2 ="} if self.path == COMPLETIONS else {"messages": MESSAGES}
+        return {**prompt, "max_tokens": 2, "ignore_eos": True, **self.make_fields(size)}
+
+    def _is_rejected(self, size: int) -> bool:
+        prompts = count_prompts(body := self._body(size))
+        return find_excess_cost(body, HEADERS, prompts, count_engine_requests(body) // prompts) is not None
+
+
+def _json(schema: Mapping[str, Any]) -> dict[str, Any]:
+    return {"structured_outputs": {"json": schema}}
+
+
+def _object(properties: Mapping[str, Any]) -> dict[str, Any]:
+    return {"type": "object", "properties": properties, "required": list(properties)}
+
+
+def _wide_schema(size: int) -> dict[str, Any]:
+    return _json({"type": "object", "properties": {f"p{index}": {"type": "string"} for index in range(size)}})
+
+
+def _ref_chain(size: int) -> dict[str, Any]:
+    links = {f"d{index}": _object({"a": {"$ref": f"#/$defs/d{index + 1}"}}) for index in range(size)}
+    return _json({"$defs": {**links, f"d{size}": {"type": "integer"}}, "$ref": "#/$defs/d0"})
+
+
+def _functions(size: int) -> list[dict[str, Any]]:
+    parameters = [_object({f"query{index}": {"type": "string"}, "limit": {"type": "integer"}}) for index in range(size)]
+    return [{"name": f"tool_{i}", "description": "Look it up.", "parameters": one} for i, one in enumerate(parameters)]
+
+
+def _chat_tools(size: int) -> dict[str, Any]:
+    return {"tools": [{"type": "function", "function": one} for one in _functions(size)], "tool_choice": "required"}
+
+
+def _echo(prompts: int, logprobs: int, **fields: Any) -> dict[str, Any]:
+    texts = [[30 + (index + position) % 40 for position in range(2000)] for index in range(prompts)]
+    return {"prompt": texts, "max_tokens": 1, "echo": True, "logprobs": logprobs, **fields}
+
+
+_LIST = {"prompt": ["add 1 + 2 ="] * PROMPTS}
+_TOKEN = 40
+_TREE = _object({"name": {"type": "string"}, "children": {"type": "array", "items": {"$ref": "#"}}})
+
+CASES: Mapping[str, Case] = {
+    # What people really send.
+    "tools": Case(_chat_tools, 1000, CHAT),
+    "responses-tools": Case(
+        lambda size: {"tools": [{"type": "function", **one} for one in _functions(size)]}, 1000, RESPONSES
+    ),
+    "enum": Case(lambda size: _json({"enum": [f"value {index}" for index in range(size)]}), 10_000),
+    "recursive-schema": Case(lambda _: _json(_TREE)),
+    "echo": Case(lambda size: _echo(size, 5), 32),
+    "echo-streamed": Case(lambda size: _echo(size, 5, stream=True), 32),
+    "truncated": Case(lambda size: {"prompt": "add 1 + 2 " * size, "truncate_prompt_tokens": 100}, 500_000),
+    "responses-truncated": Case(lambda size: {"input": "add 1 " * size, "truncation": "auto"}, 10_000_000, RESPONSES),
+    # Far more than that.
+    "ref-chain": Case(_ref_chain, 6000, statuses=EITHER),
+    "many-tools": Case(_chat_tools, 4000, CHAT, EITHER),
+    "regex": Case(
+        lambda size: {"structured_outputs": {"regex": "|".join(f"word{index:06}" for index in range(size))}},
+        270_000,
+        statuses=EITHER,
+    ),
+    "ambiguous-grammar": Case(
+        lambda size: {"structured_outputs": {"grammar": 'root ::= root root root | "a" | "aa"'}, "max_tokens": size},
+        2000,
+        statuses=(200, 400, 500),
+    ),
+    "many-echoes": Case(lambda size: _echo(size, 20), 96, statuses=EITHER),
+    "output-logprobs": Case(
+        lambda size: {"n": size, "max_tokens": 500, "logprobs": True, "top_logprobs": 20}, 64, CHAT, EITHER
+    ),
+    "long-choices": Case(lambda size: {"n": size, "max_tokens": 100}, 1024),
+    # Copies for each prompt and choice.
+    "choices": Case(lambda _: {"n": CHOICES}),
+    "rejected-id": Case(lambda _: {"n": 512, "request_id": "r" * 2**20}, statuses=REFUSED),
+    "rejected-xargs": Case(lambda _: {"n": 512, "vllm_xargs": {"a": "r" * 2**20}}, statuses=REFUSED),
+    "streamed-id": Case(lambda size: {"n": CHOICES, "stream": True, "request_id": "r" * size}, MAX_REQUEST_ID_CHARS),
+    "text-choices": Case(lambda size: {"n": CHOICES, "vllm_xargs": {"a": "r" * size}}, 2**18),
+    "values-choices": Case(lambda size: {"n": CHOICES, "vllm_xargs": {"a": [1000] * size}}, 2**16),
+    "values-few-choices": Case(lambda size: {"n": 32, "vllm_xargs": {"a": [1] * size}}, 250_000),
+    "values-prompts": Case(lambda size: {**_LIST, "stop_token_ids": [_TOKEN] * size}, 2**16),
+    "bias-prompts": Case(
+        lambda size: {**_LIST, "logit_bias": {"0" * (i // 128) + str(i % 128): 1 for i in range(size)}}, 2**12
+    ),
+    "schema-prompts": Case(lambda size: {**_LIST, **_wide_schema(size)}, 32),
+    "bad-words-prompts": Case(lambda size: {**_LIST, "bad_words": ["a" * size]}, 500),
+    "unknown-batch": Case(lambda size: {"messages": [MESSAGES] * CHOICES, "new": [{}] * size}, 2**14, BATCH),
+    "beams-prompts": Case(
+        lambda size: {"prompt": ["add"] * 400, "n": 10, "use_beam_search": True, "session_id": "s" * size}, 2**20
+    ),
+    "prompt-choices": Case(lambda _: {"n": 2048, "prompt": [_TOKEN] * 2040, "max_tokens": 1}),
+    "role-choices": Case(
+        lambda size: {"n": 64, "add_generation_prompt": False, "messages": [{"role": "r" * size, "content": "add"}]},
+        2**22,
+        CHAT,
+    ),
+    "logprobs-choices": Case(lambda _: {"n": 11, "prompt": [_TOKEN] * 310, "prompt_logprobs": 20}),
+}
