@@ -33,24 +33,21 @@ class Dimension:
 
     def max_size(self) -> int:
         """Return the largest size whose body is within the limits on bytes and JSON values."""
-        small, large, limits = _scan(self.make_body(1000)), _scan(self.make_body(2000)), JsonLimits()
+        small, large, limits = _measure(self.make_body(1000)), _measure(self.make_body(2000)), JsonLimits()
         sizes = [
-            (limit - 2 * measure(small) + measure(large)) * 1000 // growth
-            for measure, limit in (
-                (lambda scan: scan.size * 1.1, MAX_BODY_BYTES),
-                (lambda scan: scan.commas + scan.containers, limits.values),
-                (lambda scan: scan.quotes // 2, limits.strings),
-                (lambda scan: scan.containers, limits.containers),
+            (limit - at_1000 + growth) * 1000 // growth
+            for limit, at_1000, at_2000 in zip(
+                (MAX_BODY_BYTES, limits.values, limits.strings, limits.containers), small, large, strict=True
             )
-            if (growth := measure(large) - measure(small)) > 10
+            if (growth := at_2000 - at_1000) > 10
         ]
-        return int(min(sizes, default=1 << 31))
+        return min(sizes, default=1 << 31)
 
 
-def _scan(body: Any) -> JsonScanner:
+def _measure(body: Any) -> tuple[int, ...]:
     scanner = JsonScanner()
     scanner.feed(json.dumps(body).encode())
-    return scanner
+    return scanner.size, scanner.commas + scanner.containers, scanner.quotes // 2, scanner.containers
 
 
 def find_dimensions(document: Mapping[str, Any]) -> list[Dimension]:

@@ -37,7 +37,7 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, Iterator):
             return _reduce_iterator(value)
-        kind = type(value)
+        kind: Any = type(value)
         if isinstance(value, Exception) and kind.__module__ != "builtins" and kind.__reduce__ is Exception.__reduce__:
             return _restore_error, (kind, value.args), vars(value)  # its constructor may take other arguments
         return NotImplemented
