@@ -56,7 +56,8 @@ class SimulatedCudaCluster(Cluster):
         finally:
             self.ras.close()
         if sys.exc_info()[0] is None:
-            assert not log_records(self.log_path.read_text(), MISUSE_EVENT)
+            misuses = log_records(self.log_path.read_text(), MISUSE_EVENT)
+            assert not misuses, misuses[0]
 
     def inject(self, pid: int, fault: CollectiveFault) -> None:
         """Arm a fault in a rank's process. It needs a step to take effect."""

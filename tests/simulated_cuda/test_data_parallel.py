@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from array import array
+from pathlib import Path
 
 import pytest
 
@@ -30,7 +31,6 @@ def get_pids(cluster: SimulatedCudaCluster) -> list[int]:
     [
         pytest.param(0, "all_gather", 1, id="expert ids"),
         pytest.param(1, "reduce_scatter", 0, id="KV cache"),
-        pytest.param(2, "reduce_scatter", LAST_LAYER, id="logits"),
     ],
 )
 def test_garbage_of_an_aborted_collective_does_no_harm(cluster: SimulatedCudaCluster, victim, collective, layer):
@@ -45,7 +45,17 @@ def test_garbage_of_an_aborted_collective_does_no_harm(cluster: SimulatedCudaClu
     cluster.wait_until_ok(START_TIMEOUT_S)
     assert set(survivors) < set(get_pids(cluster))
     cluster.verify_experts()
-    assert not any(map(cluster.events, INTEGRITY_ALARMS))
+    assert [alarm for alarm in INTEGRITY_ALARMS if cluster.events(alarm)] == []
+
+
+def test_token_sampled_from_garbage_reaches_no_client(socket_dir: Path) -> None:
+    """Only the fence check is left to stop it: no collective or step follows, and integrity checks are off."""
+    flags = ("--data-parallel-size", "2", "--no-async-scheduling", "--integrity-checks", "off", "--kv-pool-size", "0")
+    with SimulatedCudaCluster(socket_dir / "run", *flags) as cluster:
+        survivor, victim = get_pids(cluster)
+        fault = CollectiveFault("kill", "reduce_scatter", LAST_LAYER, survivor)
+        assert_correct_output(cluster, lambda: cluster.inject(victim, fault), prompts=FEW_PROMPTS)
+        assert cluster.garbage(survivor) == [("reduce_scatter", LAST_LAYER)]
 
 
 def test_watchdog_finds_a_hung_rank_by_its_device_counters(cluster: SimulatedCudaCluster) -> None:

@@ -13,6 +13,7 @@ from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
 
 from elastic_daemon.patches import cpu
 from elastic_daemon.rank.distributed import nccl_bindings
+from elastic_daemon.rank.distributed.epoch_groups import NO_EXPERT, EpochCommunicator
 from elastic_daemon.rank.heartbeat import stream_counters
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverWorker
 from tests.simulated_cuda.stand_ins import nccl, runtime
@@ -23,7 +24,21 @@ def _load_instead(module, library) -> None:
     module.ctypes = SimpleNamespace(**{**vars(ctypes), "CDLL": lambda *_, **__: library})
 
 
+def _checking_expert_ids(dispatch):
+    """CPU kernels ignore an invalid id or raise an error. On a GPU, it would destroy the CUDA context."""
+
+    def checked(self, *args, **options):
+        result = dispatch(self, *args, **options)
+        ids, limit = result[2], self._group.num_physical_experts
+        if limit is not None and ((ids < NO_EXPERT) | (ids >= limit)).any():
+            nccl.report_misuse("an expert id out of range reached the kernels")
+        return result
+
+    return checked
+
+
 runtime.install()
+EpochCommunicator.dispatch = _checking_expert_ids(EpochCommunicator.dispatch)
 torch.distributed.ProcessGroupNCCL = nccl.ProcessGroupNCCL
 _load_instead(nccl_bindings, nccl.LIBRARY)
 _load_instead(stream_counters, runtime.LIBRARY)
