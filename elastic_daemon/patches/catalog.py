@@ -457,7 +457,7 @@ _PATCHES = (
           test="contract/rank/heartbeat/test_compilation.py",
           remove_when="the compilers have callbacks for the start and end of a compilation", optional=True),
 
-    Patch("logging.file_errors", "logging:FileHandler.handle,_open",
+    Patch("logging.file_errors", "logging:FileHandler.handle,handleError,_open",
           "A failure to reopen a rotated log file would crash a rank or a request. /dev/stdout and /dev/stderr are "
           "sockets here and cannot be opened by name.",
           test="unit/telemetry/test_log_files.py", remove_when="Python's handlers catch errors when they open a file"),

@@ -10,6 +10,7 @@ import errno
 import io
 import logging
 import os
+import sys
 import threading
 from contextvars import Context, copy_context
 from queue import SimpleQueue
@@ -79,7 +80,15 @@ def limit_handler_blocking() -> None:
 
 def patch_file_handlers() -> None:
     """Make all current and future file handlers tolerate errors when they open their file."""
-    patches.apply("logging.file_errors", logging.FileHandler, handle=_handle_ignoring_os_errors, _open=_open_file)
+    replacements = {"handle": _handle_ignoring_os_errors, "handleError": _raise_open_error, "_open": _open_file}
+    patches.apply("logging.file_errors", logging.FileHandler, **replacements)
+
+
+def _raise_open_error(handler: logging.FileHandler, record: logging.LogRecord) -> None:
+    """Python 3.14 catches a failure to reopen the file, and would print a traceback for every record."""
+    if handler.stream is None and isinstance(error := sys.exception(), OSError):
+        raise error
+    logging.Handler.handleError(handler, record)
 
 
 def _handle_ignoring_os_errors(handler: logging.FileHandler, record: logging.LogRecord) -> bool:

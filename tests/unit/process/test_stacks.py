@@ -27,7 +27,7 @@ def test_library_handler_does_not_delay_crash(tmp_path, number, before):
         f"disable_core_dumps(); {before}; {library}; enable_stack_dumps(); signal.raise_signal({number})", tmp_path
     )
     assert result.returncode == -number
-    assert result.stderr.count("most recent call first") == 1
+    assert result.stderr.count("Fatal Python error") == 1
 
 
 @needs_cores
