@@ -3,7 +3,8 @@
 # PYTHON           the interpreter to build .venv with (3.11 to 3.13; detected by default)
 # TORCH_INDEX_URL  index for torch's CPU build, if pip's configured indexes lack it
 # ARGS             arguments of `make serve`, `make drill`, `make chaos` and `make test-kubernetes`
-# STAGES           test stages to run (unit contract e2e chaos gpu; for `make test-cuda-build`: zygote configure load)
+# STAGES           test stages to run (unit contract e2e chaos gpu; `make test-newer` also has simulated_cuda,
+#                  and `make test-cuda-build` has zygote configure load)
 # PYTEST_ARGS      more pytest arguments
 # REQUIRE_TOOLS    1: fail tests whose external program is missing (docs/contributing.md)
 # PREFIX, SYSCONFDIR, DESTDIR, VENV   for `make install`: see scripts/install.sh

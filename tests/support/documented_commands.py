@@ -184,7 +184,6 @@ NOT_RUN = (
     (r"uv pip compile ", "the network, and uv"),
     (r"hf download ", "gigabytes of downloads"),
     (r"bash scripts/newer_vllm\.sh ", "a 500 MB download"),
-    (r"\.venv/cuda-build/bin/python scripts/(configure_published|load_twins)\.py", "vLLM's CUDA build"),
     (r"python3 -m venv ~/elastic && source ", "a shell that then installs into the environment"),
     (r"ssh -L ", "another machine"),
     (r"(export \w+=\$\(|printenv \w+ \| )?kubectl ", "a cluster"),

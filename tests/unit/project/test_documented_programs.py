@@ -73,6 +73,7 @@ EXPECTED_CALLS = {
     "make test-newer": ["setup.sh", "test_newer.sh"],
     "make test-cuda-build": ["setup.sh", "test_cuda_build.sh"],
     "make test-cuda-build STAGES=zygote": ["setup.sh", "test_cuda_build.sh"],
+    "make test-newer STAGES=simulated_cuda": ["setup.sh", "test_newer.sh"],
     "make test-multimodal": ["setup.sh", "torchvision_for_tests.sh", MULTIMODAL],
     "make test": staged(*STAGE_OPTIONS),
     'make test STAGES="unit contract"': staged("unit", "contract"),
