@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from elastic_daemon.frontend.requests.admission import count_engine_requests, count_prompts
-from elastic_daemon.frontend.requests.cost import MAX_REQUEST_ID_CHARS, find_excess_cost
+from elastic_daemon.frontend.requests.cost import MAX_REQUEST_ID_CHARS, estimate_all_copies, find_excess_cost
 
 COMPLETIONS, CHAT, BATCH = "/v1/completions", "/v1/chat/completions", "/v1/chat/completions/batch"
 RESPONSES = "/v1/responses"
@@ -43,7 +43,8 @@ class Case:
 
     def _is_rejected(self, size: int) -> bool:
         prompts = count_prompts(body := self._body(size))
-        return find_excess_cost(body, HEADERS, prompts, count_engine_requests(body) // prompts) is not None
+        copies = estimate_all_copies(body, HEADERS, prompts, count_engine_requests(body) // prompts)
+        return find_excess_cost(body, HEADERS, copies) is not None
 
 
 def _json(schema: Mapping[str, Any]) -> dict[str, Any]:
@@ -79,6 +80,7 @@ def _echo(prompts: int, logprobs: int, **fields: Any) -> dict[str, Any]:
 
 _LIST = {"prompt": ["add 1 + 2 ="] * PROMPTS}
 _TOKEN = 40
+_TOP_LOGPROBS = {"logprobs": True, "top_logprobs": 20}
 _TREE = _object({"name": {"type": "string"}, "children": {"type": "array", "items": {"$ref": "#"}}})
 
 CASES: Mapping[str, Case] = {
@@ -91,6 +93,7 @@ CASES: Mapping[str, Case] = {
     "recursive-schema": Case(lambda _: _json(_TREE)),
     "echo": Case(lambda size: _echo(size, 5), 32),
     "echo-streamed": Case(lambda size: _echo(size, 5, stream=True), 32),
+    "echo-tenfold": Case(lambda size: _echo(size, 5), 320, statuses=REFUSED),
     "truncated": Case(lambda size: {"prompt": "add 1 + 2 " * size, "truncate_prompt_tokens": 100}, 500_000),
     "responses-truncated": Case(lambda size: {"input": "add 1 " * size, "truncation": "auto"}, 10_000_000, RESPONSES),
     # Far more than that.
@@ -107,8 +110,16 @@ CASES: Mapping[str, Case] = {
         statuses=(200, 400, 500),
     ),
     "many-echoes": Case(lambda size: _echo(size, 20), 96, statuses=EITHER),
-    "output-logprobs": Case(
-        lambda size: {"n": size, "max_tokens": 500, "logprobs": True, "top_logprobs": 20}, 64, CHAT, EITHER
+    "output-logprobs": Case(lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 500}, 64, CHAT, EITHER),
+    "most-echoes": Case(lambda size: _echo(size, 20), 30),
+    "most-echoes-streamed": Case(lambda size: _echo(size, 20, stream=True), 30),
+    "most-output-logprobs": Case(lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 100}, 200, CHAT),
+    "most-batch-logprobs": Case(
+        lambda size: {**_TOP_LOGPROBS, "messages": [MESSAGES] * size, "max_tokens": 100}, 200, BATCH
+    ),
+    "streamed-logprobs": Case(lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 400, "stream": True}, 64, CHAT),
+    "withheld-logprobs": Case(
+        lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 100, "stream": True, "stream_interval": 100}, 200, CHAT
     ),
     "long-choices": Case(lambda size: {"n": size, "max_tokens": 100}, 1024),
     # Copies for each prompt and choice.

@@ -43,6 +43,7 @@ from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import build_control_openapi, merge_openapi
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.load_metrics import CACHE_INFO_GAUGE
+from elastic_daemon.frontend.outputs.large_responses import offload_large_responses
 from elastic_daemon.frontend.request_errors import install_error_reporting
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.frontend.requests.budgeted_llm import BudgetedAsyncLLM
@@ -184,6 +185,7 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
         request_logging.enable_info_logging(request_logging.REQUEST_LOGGERS)
     await init_app_state(llm, app.state, args, SUPPORTED_TASKS)
     install_error_reporting(app.state)
+    offload_large_responses(app.state)
     return app
 
 

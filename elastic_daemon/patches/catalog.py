@@ -419,6 +419,23 @@ _PATCHES = (
     Patch("frontend.cut_long_text", "vllm.renderers.params:TokenizeParams._text_len_check",
           "vLLM tokenizes megabytes of text that it then truncates or rejects.",
           test="contract/frontend/test_long_text.py", remove_when=_FIXED),
+    Patch("frontend.metered_outputs", "vllm.v1.engine.output_processor:OutputProcessor.add_request",
+          "Nothing limits the outputs that a request holds, and the output handler, which serves all clients, converts "
+          "a prompt's logprobs in one step.",
+          test="contract/frontend/test_large_outputs.py", remove_when=_FIXED),
+    Patch("frontend.large_responses",
+          ("vllm.entrypoints.openai.completion.serving:OpenAIServingCompletion._create_completion",
+           "vllm.entrypoints.openai.completion.serving:OpenAIServingCompletion.request_output_to_completion_response",
+           "vllm.entrypoints.openai.completion.serving:OpenAIServingCompletion.completion_stream_generator",
+           "vllm.entrypoints.openai.chat_completion.serving:OpenAIServingChat.chat_completion_full_generator",
+           "vllm.entrypoints.openai.chat_completion.serving:OpenAIServingChat.chat_completion_stream_generator",
+           "vllm.entrypoints.openai.chat_completion.batch_serving:OpenAIServingChatBatch."
+           "chat_completion_full_generator_batch",
+           "vllm.entrypoints.openai.responses.serving:OpenAIServingResponses.responses_full_generator",
+           "vllm.entrypoints.openai.responses.serving:OpenAIServingResponses.responses_stream_generator"),
+          "A response or chunk is built and encoded in one step of the event loop, which takes seconds with many "
+          "logprobs.",
+          test="contract/frontend/test_large_outputs.py", remove_when=_FIXED),
     Patch("frontend.short_errors", "vllm.entrypoints.serve.exception_handling.error_response:sanitize_message",
           "An error message can quote a client's whole body, and cleaning it then stalls all clients for seconds.",
           test="contract/frontend/test_request_errors.py", remove_when=_FIXED),

@@ -1,8 +1,8 @@
 """Bounds the cost of one HTTP request, which vLLM multiplies: each choice of each prompt is a separate engine request.
 
-Memory is bounded by limits on the copies. They apply to the body as a whole, so they cover fields that vLLM adds later.
-CPU time depends on more than size (a short grammar can be slow to validate), so it is measured instead: a request
-yields the event loop after each time slice.
+The limit on the body's copies applies to it as a whole, so it covers fields that vLLM adds later. Processed prompts and
+outputs, which the body does not show, are charged to a budget. CPU time depends on more than size, so it is measured
+instead: a request yields the event loop after each time slice.
 """
 
 from __future__ import annotations
@@ -19,9 +19,14 @@ MAX_REQUEST_ID_CHARS = 1024
 """The id is also repeated for each token: in the rank's output, and in the streamed chunk."""
 
 MAX_BODY_COPY_BYTES = 128 << 20
-MAX_PROMPT_COPY_BYTES = 256 << 20
-FREE_CHOICES = 8
-"""Up to this many choices are exempt from `MAX_PROMPT_COPY_BYTES`, so that any prompt can have several."""
+MAX_HELD_BYTES = 512 << 20
+"""For processed prompts and outputs. It also bounds the garbage collector's pauses, which grow with the objects."""
+
+LARGE_OUTPUT_BYTES = 4 << 20
+"""Building a response or chunk of this size takes about one time slice."""
+
+CHOICE_BYTES = 4096
+"""A choice without its tokens: its state while it runs, and its objects in the response."""
 
 INTEGER_BYTES, VALUE_BYTES = 16, 64
 """The estimated size of a JSON integer, and of any other value or key without its characters."""
@@ -56,51 +61,77 @@ def estimate_copies(content: Mapping[str, Any], prompts: int, choices: int) -> d
     return {name: size * copies[name] for name, size in sizes.items()}
 
 
-def find_excess_cost(
+def estimate_all_copies(
     content: Mapping[str, Any], headers: list[tuple[bytes, bytes]], prompts: int, choices: int
+) -> list[tuple[str, int]]:
+    if prompts * choices == 1:
+        return []
+    header_bytes = sum(len(value) for _, value in headers) * (prompts * choices - 1)
+    return [*estimate_copies(content, prompts, choices).items(), ("the headers", header_bytes)]
+
+
+def find_excess_cost(
+    content: Mapping[str, Any], headers: list[tuple[bytes, bytes]], copies: list[tuple[str, int]]
 ) -> str | None:
-    """Describe the limit that a request exceeds, or return None."""
+    """Describe the limit that a request with these `copies` exceeds, or return None."""
     for request_id in (content.get("request_id"), *(value for name, value in headers if name == b"x-request-id")):
         if isinstance(request_id, str | bytes) and len(request_id) > MAX_REQUEST_ID_CHARS:
             return f"the request id has {len(request_id)} characters, but the limit is {MAX_REQUEST_ID_CHARS}"
-    if prompts * choices == 1:
-        return None
-    copies = list(estimate_copies(content, prompts, choices).items())
-    copies.append(("the headers", sum(len(value) for _, value in headers) * (prompts * choices - 1)))
     if (total := sum(size for _, size in copies)) <= MAX_BODY_COPY_BYTES:
         return None
     largest, _ = max(copies, key=lambda copy: copy[1])
-    return _describe_excess(f"the request, mostly of {ascii(largest[:64])[1:-1]},", total, MAX_BODY_COPY_BYTES)
-
-
-def _describe_excess(subject: str, size: int, limit: int) -> str:
     return (
-        f"the copies of {subject} for all prompts and choices would take at least {size >> 20} MiB, but the limit is "
-        f"{limit >> 20} MiB; shorten it, or split the request"
+        f"the copies of the request, mostly of {ascii(largest[:64])[1:-1]}, for all prompts and choices would take at "
+        f"least {total >> 20} MiB, but the limit is {MAX_BODY_COPY_BYTES >> 20} MiB; shorten it, or split the request"
+    )
+
+
+def _find_excess_memory(size: int) -> str | None:
+    if size <= MAX_HELD_BYTES:
+        return None
+    return (
+        f"the prompts and unsent outputs of this request need more than the limit of {MAX_HELD_BYTES >> 20} MiB; "
+        "ask for fewer prompts, choices, tokens or logprobs, or stream the response and read it as it arrives"
     )
 
 
 class RequestBudget:
-    """The memory and time that an HTTP request with several prompts or choices has used."""
+    """The memory and time that an HTTP request has used."""
 
     def __init__(self, prompts: int, choices: int, clock: Callable[[], float] = time.monotonic) -> None:
-        self._uncharged_prompts, self._choices, self._clock = prompts, choices, clock
-        self._copied_bytes = 0
+        self.choices, self._uncharged_prompts, self._clock = choices, prompts, clock
+        self.is_metered = prompts * choices > 1
+        """Whether outputs are charged. The context length bounds a single choice without logprobs."""
+        self.keeps_streamed_outputs = False
+        """Whether the stream's last event repeats all outputs."""
+        self.response_body: list[bytes] | None = None
+        """If set, it replaces the body that the route returns."""
+        self._held_bytes = self._certain_bytes = 0
         self._slice_end: float | None = None
         self._next_slice = asyncio.Event()
 
-    def charge_prompt(self, size: int) -> str | None:
-        """Count the copies of a processed prompt, whose size the body does not show. Describe any excess.
+    @property
+    def is_large(self) -> bool:
+        return self._held_bytes > LARGE_OUTPUT_BYTES
+
+    def charge_prompt(self, size: int, certain_output_size: int = 0) -> str | None:
+        """Count a processed prompt with all its copies. Describe any excess, including that of outputs yet to come.
 
         Beam search submits its prompts again for each token, which replaces the earlier copies.
         """
-        if self._choices <= FREE_CHOICES or not self._uncharged_prompts:
+        if not self._uncharged_prompts:
             return None
         self._uncharged_prompts -= 1
-        self._copied_bytes += size * (self._choices - 1)
-        if self._copied_bytes <= MAX_PROMPT_COPY_BYTES:
-            return None
-        return _describe_excess("the processed prompt", self._copied_bytes, MAX_PROMPT_COPY_BYTES)
+        self._certain_bytes += size + certain_output_size
+        return self.charge(size) or _find_excess_memory(self._certain_bytes)
+
+    def charge(self, size: int) -> str | None:
+        """Count memory that the request now holds. Describe any excess."""
+        self._held_bytes += size
+        return _find_excess_memory(self._held_bytes)
+
+    def refund(self, size: int) -> None:
+        self._held_bytes -= size
 
     async def wait_for_time_slice(self) -> None:
         """Wait until the request has time left in the event loop's current iteration. Each prompt has its own task."""
@@ -124,10 +155,9 @@ class RequestBudget:
 
 
 CURRENT_BUDGET: ContextVar[RequestBudget | None] = ContextVar("request_budget", default=None)
-"""None for a request with a single choice, which is not copied."""
 
 
 async def wait_for_time_slice() -> None:
     """Let other clients run if the current HTTP request has used up its time slice."""
-    if (budget := CURRENT_BUDGET.get()) is not None:
+    if (budget := CURRENT_BUDGET.get()) is not None and budget.is_metered:
         await budget.wait_for_time_slice()

@@ -32,6 +32,8 @@ from tests.contract.rank.installed import has
 
 
 async def bare_handlers(_llm, state, *_):
+    state.openai_serving_completion, state.openai_serving_chat = mock.Mock(), mock.Mock()
+    state.openai_serving_chat_batch = mock.Mock()
     state.openai_serving_responses = object.__new__(OpenAIServingResponses)
     state.anthropic_serving_messages = object.__new__(AnthropicServingMessages)
 

@@ -11,8 +11,7 @@ from elastic_daemon.frontend.middleware.cost_gate import CostGate
 from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY
 from elastic_daemon.frontend.requests.cost import (
     CURRENT_BUDGET,
-    FREE_CHOICES,
-    MAX_PROMPT_COPY_BYTES,
+    MAX_HELD_BYTES,
     MAX_REQUEST_ID_CHARS,
     TIME_SLICE_S,
     RequestBudget,
@@ -24,10 +23,10 @@ MESSAGES = [{"role": "user", "content": "hello"}]
 
 
 async def post(content, headers=None):
-    """Return the gate's response. An accepted request reports whether it has a budget."""
+    """Return the gate's response. An accepted request reports whether its budget is metered."""
 
     async def route(scope, receive, send):
-        await JSONResponse({"budget": CURRENT_BUDGET.get() is not None})(scope, receive, send)
+        await JSONResponse({"budget": getattr(CURRENT_BUDGET.get(), "is_metered", False)})(scope, receive, send)
 
     async def app(scope, receive, send):
         await CostGate(route)({**scope, PARSED_BODY_KEY: content}, receive, send)
@@ -135,18 +134,20 @@ def test_estimate_grows_with_every_kind_of_value():
 
 
 def test_processed_prompts_add_up():
-    budget, size = RequestBudget(prompts=3, choices=65), MAX_PROMPT_COPY_BYTES // 128
-    assert [budget.charge_prompt(size) is None for _ in range(3)] == [True, True, False]
+    budget = RequestBudget(prompts=3, choices=1)
+    assert [budget.charge_prompt(MAX_HELD_BYTES // 2) is None for _ in range(3)] == [True, True, False]
 
 
-def test_any_prompt_can_have_a_few_choices():
-    assert RequestBudget(1, FREE_CHOICES).charge_prompt(MAX_PROMPT_COPY_BYTES) is None
-    assert RequestBudget(1, FREE_CHOICES + 1).charge_prompt(MAX_PROMPT_COPY_BYTES) is not None
+def test_certain_outputs_are_refused_early_but_charged_once():
+    budget = RequestBudget(prompts=2, choices=1)
+    assert budget.charge_prompt(0, MAX_HELD_BYTES) is None
+    assert budget.charge(MAX_HELD_BYTES) is None
+    assert budget.charge_prompt(0, 1) is not None
 
 
 def test_later_beam_search_steps_are_free():
     budget = RequestBudget(prompts=1, choices=17)
-    assert all(budget.charge_prompt(MAX_PROMPT_COPY_BYTES // 16) is None for _ in range(100))
+    assert all(budget.charge_prompt(MAX_HELD_BYTES) is None for _ in range(100))
 
 
 @pytest.mark.parametrize(("prompts", "choices"), [(1, 60), (60, 1), (10, 6)])
