@@ -21,7 +21,8 @@ class FrontendLifecycle:
     def __init__(self, core: ControllerState, shutdown: Shutdown) -> None:
         self._core = core
         self._shutdown = shutdown
-        self._exit_times: list[float] = []
+        self._crash_times: list[float] = []  # of front ends that had become ready
+        self._failed_start_times: list[float] = []  # since the last of those started
         self.state = FrontendState.DOWN
 
     @property
@@ -53,6 +54,7 @@ class FrontendLifecycle:
     def on_ready(self) -> None:
         if self.state is FrontendState.STARTING:
             self.state = FrontendState.READY
+            self._failed_start_times.clear()
             self._core.deadlines.disarm(Deadline.FRONTEND_START)
             self._core.record_event("frontend_ready")
             self._core.publish()
@@ -62,15 +64,19 @@ class FrontendLifecycle:
         self._core.emit(p.KillFrontend(f"not ready within {self._core.policy.frontend_start_timeout_s:g} s"))
 
     def on_exited(self, status: str) -> None:
-        """Schedule a restart, or exit the daemon if the front end keeps failing. The ranks are not affected."""
+        """Schedule a restart, or exit the daemon if the front end cannot start. The ranks are not affected.
+
+        A request may have crashed a ready front end, and no client must be able to stop the daemon.
+        """
         core, policy = self._core, self._core.policy
-        self.state = FrontendState.DOWN
+        was_ready, self.state = self.is_ready, FrontendState.DOWN
         core.deadlines.disarm(Deadline.FRONTEND_START)
         core.record_event("frontend_exited", status=status)
         if self._shutdown.is_requested:
             return self._shutdown.exit(EXIT_STOPPED, "the front end exited, and its requests are lost")
-        exits = count_in_window(self._exit_times, core.now, policy.frontend_window_s)
-        if exits > policy.max_frontend_exits:
-            reason = f"the front end exited {exits} times in {policy.frontend_window_s:g} s, last: {status}"
+        times = self._crash_times if was_ready else self._failed_start_times
+        exits = count_in_window(times, core.now, policy.frontend_window_s)
+        if not was_ready and exits > policy.max_frontend_failed_starts:
+            reason = f"the front end failed to start {exits} times in {policy.frontend_window_s:g} s, last: {status}"
             return self._shutdown.exit(EXIT_FRONTEND_FAILED, reason)
         core.arm(Deadline.FRONTEND_RESTART, policy.backoff(exits))

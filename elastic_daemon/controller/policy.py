@@ -76,7 +76,7 @@ class Policy:
     hold_timeout_s: float = 60.0  # how long requests are held while the group is unavailable
     abort_timeout_s: float = ABORT_TIMEOUT_S
     frontend_start_timeout_s: float = 180.0
-    max_frontend_exits: int = 5  # within frontend_window_s
+    max_frontend_failed_starts: int = 5  # in a row, within frontend_window_s
     frontend_window_s: float = 60.0
     autoscale: AutoscaleConfig | None = None
 

@@ -171,13 +171,33 @@ def test_recovery_finishes_if_the_front_end_exits() -> None:
     assert published(shell.send(p.FrontendReady())).status is Status.DEGRADED
 
 
-def test_repeated_front_end_exits_stop_the_daemon() -> None:
+def test_ready_front_end_is_restarted_forever() -> None:
     shell = Shell().serve()
-    for _ in range(5):
+    for _ in range(100):
+        shell.send(p.FrontendExited("signal 11"))
+        assert shell.controller.next_deadline() - shell.now <= shell.controller.core.policy.max_backoff_s
+        assert of(p.StartFrontend, shell.tick())
+        shell.send(p.FrontendReady())
+    assert shell.controller.status is Status.OK
+
+
+def test_successful_start_resets_the_failed_starts() -> None:
+    shell = Shell().serve()
+    for _ in range(3):
+        for _ in range(6):  # a crash and five failed starts
+            shell.send(p.FrontendExited("status 1"))
+            assert of(p.StartFrontend, shell.tick())
+        shell.send(p.FrontendReady())
+    assert shell.controller.status is Status.OK
+
+
+def test_front_end_that_cannot_start_stops_the_daemon() -> None:
+    shell = Shell().serve()
+    for _ in range(6):  # a crash and five failed starts
         shell.send(p.FrontendExited("status 1"))
         assert of(p.StartFrontend, shell.tick())
     *_, stop, end = shell.send(p.FrontendExited("status 1"))
-    assert (stop, end.code, numbers_in(end.reason)) == (p.StopAll(), 4, [6, 60, 1]), "6 exits in 60 s, status 1"
+    assert (stop, end.code, numbers_in(end.reason)) == (p.StopAll(), 4, [6, 60, 1]), "6 failed starts in 60 s, status 1"
 
 
 def test_occasional_front_end_exits_are_tolerated() -> None:

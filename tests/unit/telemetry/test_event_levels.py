@@ -50,7 +50,7 @@ def test_docs_list_the_level_of_each_event() -> None:
         ("verdict_refused", {"ranks": (2,), "verdict": "ok"}, "warning"),
         ("operation_ended", {"operation": "op-1", "state": "rolled back"}, "warning"),
         ("operation_ended", {"operation": "op-1", "state": "done"}, "info"),
-        ("exit", {"code": 4, "reason": "the front end exited 6 times"}, "error"),
+        ("exit", {"code": 4, "reason": "the front end failed to start 6 times"}, "error"),
         ("exit", {"code": 0, "reason": "drained"}, "info"),
         ("unlisted_event", {"code": 4}, "info"),
     ],

@@ -95,7 +95,7 @@ class InvariantChecker:
         self.synced: set[int] = set()  # epochs that the front end has confirmed
         self.recovering = False
         self.recoveries: list[p.RecoveryReport] = []
-        self.frontend_exits = 0
+        self.failed_frontend_starts = 0  # in a row
         self.frontend_reported = False  # the controller has received `FrontendReady`
         self.stop_requested = False
         self.clients_notified = False  # in a shutdown, all requests have finished or are being failed
@@ -156,9 +156,9 @@ class InvariantChecker:
             case p.GpusSeen(gpus) if self.reported_fit is not None:
                 self.reported_fit |= {gpu.uuid for gpu in gpus if gpu.fit}
             case p.FrontendReady():
-                self.frontend_reported = True
+                self.frontend_reported, self.failed_frontend_starts = True, 0
             case p.FrontendExited():
-                self.frontend_exits += 1
+                self.failed_frontend_starts += not self.frontend_reported
                 self.frontend_reported = False
 
     def check_action(self, action: p.Action) -> None:
@@ -215,7 +215,7 @@ class InvariantChecker:
                 assert min(phases) >= 0
                 assert abs(sum(phases) - report.seconds["total"]) < 1e-6, f"phases do not add up: {report}"
             case p.Exit(code):
-                allowed = {0: self.stop_requested, 3: self.epoch == 0, 4: self.frontend_exits > 5}
+                allowed = {0: self.stop_requested, 3: self.epoch == 0, 4: self.failed_frontend_starts > 5}
                 assert allowed[code], f"exits for no reason: {action}"
                 inherited = self.reported_fit is not None  # the previous supervisor may have died before publishing it
                 assert code or self.clients_notified or inherited or not self.frontend_reported, (
