@@ -1,8 +1,8 @@
 """Measure how soon requests are served again after a crash of the front end.
 
-A daemon with four CPU ranks is serving streams when its front end gets SIGKILL. A client then retries a completion
-until it succeeds. The ranks must keep their processes. Each kill uses a new daemon, because the restart backoff doubles
-with each crash within a minute.
+A daemon with four CPU ranks is serving streams when its front end gets SIGKILL. A client then sends a completion,
+which must wait and succeed at the first attempt. The ranks must keep their processes. Each kill uses a new daemon,
+because the restart backoff doubles with each crash within a minute.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ RANKS, KILLS = 4, 10
 STREAMS, TOKENS, KILL_AT_FRACTION = 8, 150, 0.3
 MAX_RESTART_RATIO = 0.4
 """The target, relative to the startup time of the whole daemon."""
-RETRY_INTERVAL_S, REQUEST_TIMEOUT_S, RESTART_TIMEOUT_S = 0.02, 10.0, 60.0
+RETRY_INTERVAL_S, REQUEST_TIMEOUT_S, RESTART_TIMEOUT_S = 0.02, 60.0, 60.0
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,11 @@ class RestartReport(Report):
 
     def thresholds(self) -> list[Threshold]:
         ratio = ratio_to_baseline(max((restart.served_s for restart in self.restarts), default=None), self.starts)
-        return [at_most("max time to a successful completion / daemon startup", MAX_RESTART_RATIO, ratio)]
+        refused = max((restart.refused for restart in self.restarts), default=None)
+        return [
+            at_most("max time to a successful completion / daemon startup", MAX_RESTART_RATIO, ratio),
+            at_most("max failed attempts during a restart", 0, refused),
+        ]
 
     def tables(self) -> list[Table | str]:
         ready, served = ([getattr(restart, name) for restart in self.restarts] for name in ("ready_s", "served_s"))
@@ -77,9 +81,10 @@ async def kill_frontend(report: RestartReport, daemon: DaemonHandle) -> None:
     streams = asyncio.create_task(run_streams(daemon.url, make_prompts(STREAMS), TOKENS, trigger.on_tokens))
     async with asyncio.timeout(RESTART_TIMEOUT_S):
         await trigger.done.wait()
+        results = await streams  # until they break, the dying front end could still accept a connection
         refused = await _retry_until_served(daemon.url)
     served_s = time.monotonic() - trigger.fired_at
-    dropped = sum(result.error is not None for result in await streams)
+    dropped = sum(result.error is not None for result in results)
     if (new_pids := await get_rank_pids(daemon)) != pids:
         raise ElasticError(f"the rank pids changed from {pids} to {new_pids}")
     ready = [event["time"] for event in await daemon.events(last_id) if event["event"] == "frontend_ready"]

@@ -6,7 +6,7 @@ import contextlib
 import json
 from typing import Any
 
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 
 from elastic_daemon.api.route_policy import ErrorFormat
 
@@ -19,6 +19,14 @@ ANTHROPIC_ERROR_TYPES = {
     503: "overloaded_error",
 }
 """The types that vLLM uses since 0.35, by status."""
+
+
+class RejectedError(Exception):
+    """Rejects the current request with `response`."""
+
+    def __init__(self, response: Response) -> None:
+        super().__init__(response.status_code)
+        self.response = response
 
 
 def error_body(code: int, type_: str, message: str) -> dict[str, Any]:

@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import errno
 import ipaddress
+import os
 import socket
 import time
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -77,6 +79,16 @@ def bind_listener(host: str, port: int, *, listen: bool = True) -> Listener:
             listener.close()
         hint = BIND_HINTS.get(error.errno or 0, "choose another --host or --port")
         raise StartError(f"cannot listen on {host}:{port}: {error.strerror}; {hint}") from error
+    return listener
+
+
+def bind_private_listener(path: str) -> Listener:
+    """Listen on a Unix socket that only this user can access."""
+    listener = Listener(socket.AF_UNIX, socket.SOCK_STREAM)
+    Path(path).unlink(missing_ok=True)  # left by a predecessor
+    listener.bind(path)
+    os.chmod(path, 0o600)
+    listener.listen(BACKLOG)
     return listener
 
 

@@ -11,6 +11,7 @@ import logging
 import math
 import os
 import socket
+import ssl
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -27,6 +28,7 @@ from vllm.envs import enable_envs_cache
 from vllm.v1.engine.async_llm import AsyncLLM
 
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
+from elastic_daemon.api.close_connections import CloseConnections
 from elastic_daemon.api.edge import add_edge_middleware
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
 from elastic_daemon.api.server import EmbeddedServer
@@ -40,7 +42,6 @@ from elastic_daemon.frontend.load_metrics import (
     set_cache_info,
     sort_serving_ranks_first,
 )
-from elastic_daemon.frontend.middleware.close_connections import CloseConnections
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus
 from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
@@ -276,15 +277,20 @@ class ApiServer:
     async def accept(self, listeners: Sequence[socket.socket]) -> None:
         config, loop = self._server.config, asyncio.get_running_loop()
         for listener in listeners:
+            context = self._get_ssl_context(listener)
             self._server.servers.append(  # uvicorn closes these when it stops
-                await loop.create_server(self._make_protocol, sock=listener, ssl=config.ssl, backlog=config.backlog)
+                await loop.create_server(self._make_protocol, sock=listener, ssl=context, backlog=config.backlog)
             )
+
+    def _get_ssl_context(self, sock: socket.socket) -> ssl.SSLContext | None:
+        """The supervisor has already decrypted the requests that it relays over a Unix socket."""
+        return None if sock.family == socket.AF_UNIX else self._server.config.ssl
 
     async def serve_connection(self, connection: socket.socket) -> None:
         """Serve a connection that another process has accepted."""
         loop = asyncio.get_running_loop()
         try:
-            await loop.connect_accepted_socket(self._make_protocol, connection, ssl=self._server.config.ssl)
+            await loop.connect_accepted_socket(self._make_protocol, connection, ssl=self._get_ssl_context(connection))
         except OSError:  # the client disconnected, or the TLS handshake failed
             connection.close()
 

@@ -1,7 +1,7 @@
 """The front-end process: it routes requests to ranks, and follows the supervisor's membership changes.
 
 HTTP is served in this process (`http_server.py`) or in several API servers (`api_servers/`). A crash loses the
-requests in flight, but no ranks or weights: the supervisor answers on the same socket and starts a new front end.
+requests in flight, but no ranks or weights: the supervisor holds new requests and starts a new front end.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import assert_never
 import structlog
 import uvloop
 
-from elastic_daemon.api.listeners import Listener, suppress_accept_tracebacks
+from elastic_daemon.api.listeners import Listener, bind_private_listener, suppress_accept_tracebacks
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S
@@ -118,9 +118,12 @@ class Frontend:
             while not self._api.started and not serving.done():
                 await asyncio.sleep(0.01)
             tune_runtime()
+            listeners = [Listener(fileno=os.dup(fd)) for fd in request.listen_fds]
+            if request.relay_socket is not None:
+                listeners.append(bind_private_listener(request.relay_socket))
             self._ready = True
             self._send(p.FrontendReady())
-            background.append(tasks.create_task(self._accept_after_membership()))
+            background.append(tasks.create_task(self._accept_after_membership(listeners)))
             await serving
             self._send_stats()  # or the requests in the last periodic report would count as lost
             self._send(Drained())
@@ -131,11 +134,11 @@ class Frontend:
         if client.observer.traces is not None:
             await asyncio.to_thread(client.observer.traces.flush)
 
-    async def _accept_after_membership(self) -> None:
+    async def _accept_after_membership(self, listeners: list[Listener]) -> None:
         """A standby head sends no membership until it takes over. Its clients wait in the listen backlog."""
         await self._has_membership.wait()
         if not self._api.stopping:
-            await self._api.accept([Listener(fileno=os.dup(fd)) for fd in self._fork_request.listen_fds])
+            await self._api.accept(listeners)
 
     def _send(self, message: FromFrontend) -> None:
         if not self._writer.is_closing():  # otherwise the next supervisor requests what it needs

@@ -69,6 +69,10 @@ class RuntimePaths:
         return http_socket_path(self.stable_path)
 
     @property
+    def relay_socket(self) -> str:
+        return str(self.stable_path / "relay.sock")
+
+    @property
     def scratch(self) -> Path:
         return self.stable_path / "scratch"
 

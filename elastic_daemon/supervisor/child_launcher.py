@@ -83,6 +83,7 @@ class ChildLauncher:
             listen_fds=tuple(listener.fileno() for listener in self.listeners),
             settings=self.get_frontend_settings(),
             tls=self.get_settings().tls,
+            relay_socket=self.runtime.relay_socket,
             **self.runtime.zmq_addresses,
         )
         try:

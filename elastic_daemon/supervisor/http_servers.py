@@ -7,7 +7,6 @@ import contextlib
 import os
 import socket
 from collections.abc import Sequence
-from pathlib import Path
 
 import structlog
 import uvicorn
@@ -15,9 +14,10 @@ import uvicorn.lifespan.off
 from starlette.types import ASGIApp
 
 from elastic_daemon.api.auth import AuthMiddleware, make_auth_rules
+from elastic_daemon.api.close_connections import CloseConnections
 from elastic_daemon.api.edge import add_edge_middleware, parse_edge_flags
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
-from elastic_daemon.api.listeners import BACKLOG, Listener, suppress_accept_tracebacks
+from elastic_daemon.api.listeners import Listener, bind_private_listener, suppress_accept_tracebacks
 from elastic_daemon.api.paths import PathAliasMiddleware
 from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.api.ssl_refresh import reload_certificate
@@ -62,11 +62,7 @@ class HttpServers:
 
     def open_internal(self, path: str) -> None:
         """Serve without authentication on a Unix socket that only this user can access."""
-        listener = Listener(socket.AF_UNIX, socket.SOCK_STREAM)
-        Path(path).unlink(missing_ok=True)  # left by a previous supervisor
-        listener.bind(path)
-        os.chmod(path, 0o600)  # uvicorn would make it world-writable
-        listener.listen(BACKLOG)
+        listener = bind_private_listener(path)
         self._internal.append(self._start_server(self._internal_app, [listener], INTERNAL_KEEP_ALIVE_S))
 
     def open_public(self) -> None:
@@ -80,7 +76,9 @@ class HttpServers:
             log.warning("certificate_unreadable", reason=str(error))
             return
         listeners: list[socket.socket] = [Listener(fileno=os.dup(sock.fileno())) for sock in self._listeners]
-        self._public = self._start_server(self._public_app, listeners, self._keep_alive_s, self._tls)
+        app = CloseConnections(self._public_app, lambda: server.should_exit)
+        server: uvicorn.Server = self._start_server(app, listeners, self._keep_alive_s, self._tls)
+        self._public = server
 
     def apply_settings(self, settings: Settings) -> None:
         """Apply reloaded keys, limits and certificate. Raise ConfigError if the certificate is unreadable."""

@@ -58,6 +58,7 @@ from elastic_daemon.supervisor.master_link import MasterLink
 from elastic_daemon.supervisor.nodes import WorkerNodes
 from elastic_daemon.supervisor.rank_link import RankLinks, make_exit_event
 from elastic_daemon.supervisor.reload import Reloader, TerminalMonitor
+from elastic_daemon.supervisor.restart_gate import GateState, RestartGate, choose_gate_state
 from elastic_daemon.supervisor.start_policy import StartupConfig, update_policy
 from elastic_daemon.supervisor.startup import Startup
 from elastic_daemon.supervisor.state_writer import StateWriter
@@ -82,6 +83,8 @@ log = structlog.get_logger(__name__)
 
 LOOP_INTERVAL_S = 0.5
 CLEANUP_TIMEOUT_S = 3.0
+RELAY_WAIT_S = 30.0
+"""How long an upgrade waits for the requests that pass through this supervisor after a restart of the front end."""
 WATCHDOG_START_DELAY_S = 1.0
 """Applies after a failover, when a starting watchdog would compete for CPU with regrouping ranks."""
 
@@ -107,6 +110,7 @@ class Supervisor:
         self._started_at = time.monotonic()
         self._has_served = False
         self._frontend = FrontendLink(self.events, self.metrics, self.dispatch_event)
+        self._restart_gate = RestartGate(lambda: self.settings)
         self.recoveries = self._frontend.recoveries
         self._nodes = WorkerNodes(self.events, self.dispatch_event, settings.runtime_dir)
         self._nodes.on_rank_exit = self._on_rank_exit
@@ -150,7 +154,8 @@ class Supervisor:
             control = ControlServer(self._ranks, self._frontend, self._nodes if self.settings.hosts_listen else None)
             await control.start(self._runtime.control_socket)
             app = make_control_app(self)
-            self._http = HttpServers(app, self._watchdog.wrap_app(app), self._listeners, self.settings, self._tasks)
+            public = self._restart_gate.wrap_app(app, self._runtime.relay_socket)
+            self._http = HttpServers(public, self._watchdog.wrap_app(app), self._listeners, self.settings, self._tasks)
             self._frontend.on_not_accepting = self._open_public_port
             if predecessor is None:
                 self._http.open_internal(self._runtime.http_socket)
@@ -291,6 +296,8 @@ class Supervisor:
             for rank in predecessor.controller.ranks
             if (node := gpu_node(next(iter(rank.gpus), "")))
         }
+        served, stopping = predecessor.controller.served, predecessor.controller.stop_by is not None
+        self._restart_gate.set_state(choose_gate_state(has_served=served, stopping=stopping, frontend_ready=False))
         # The front end may have missed a reload that revoked a key.
         self._frontend.apply_settings(make_frontend_settings(predecessor.settings))
 
@@ -514,6 +521,16 @@ class Supervisor:
         self.operations.close("the daemon is stopping")
         self._master.disable_upgrades("the daemon is stopping")
         self.events.close()
+        self._restart_gate.set_state(GateState.REFUSE)
+
+    def _update_restart_gate(self) -> None:
+        if (controller := self._controller) is not None:
+            state = choose_gate_state(
+                has_served=controller.reporter.has_served,
+                stopping=controller.stop_requested or self._exit.done(),
+                frontend_ready=controller.frontend.is_ready,
+            )
+            self._restart_gate.set_state(state)
 
     def dispatch_event(self, event: p.Event, at: float | None = None) -> None:
         """Pass an event to the controller, or queue it until one exists. `at` defaults to the current time."""
@@ -577,6 +594,7 @@ class Supervisor:
         """
         if self._snapshot_record.read() is None:
             raise StartError("the daemon is still starting and has no state to hand over; retry once it is serving")
+        await self._restart_gate.wait_idle(RELAY_WAIT_S)
         self._tasks.spawn(self._state_writer.flush())  # the successor would not retry a failed write of the target
         result = await self._master.upgrade(protocol_fingerprint())
         if isinstance(result, UpgradeRejected):
@@ -654,6 +672,7 @@ class Supervisor:
                     self._finish(action)
                 case _:
                     assert_never(action)
+        self._update_restart_gate()
 
     def _on_runtime_dir_status(self, status: RuntimeDirStatus) -> None:
         if status.moved or status.error != self._runtime.error:

@@ -85,7 +85,8 @@ class ForkFrontend:
     """Fork the front end, which accepts on the inherited sockets `listen_fds`. The reply is `Forked`.
 
     `control_socket` and `http_socket` belong to the supervisor. Ranks connect to `input_address` and `output_address`.
-    `settings` is a `FrontendSettings`, and `tls` is null for plain HTTP.
+    `settings` is a `FrontendSettings`, and `tls` is null for plain HTTP. On `relay_socket` the front end accepts the
+    requests that the supervisor has held for it.
     """
 
     wire_tag = "ForkFrontend"
@@ -96,6 +97,7 @@ class ForkFrontend:
     tls: TlsConfig | None
     input_address: str
     output_address: str
+    relay_socket: str | None = None
 
     @property
     def title(self) -> str:

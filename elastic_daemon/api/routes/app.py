@@ -137,7 +137,7 @@ def make_control_app(plane: ControlPlane) -> FastAPI:
         "/{path:path}", include_in_schema=False, methods=["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"]
     )
     async def not_served(request: Request, path: str) -> JSONResponse:
-        """Answer inference requests, which reach the supervisor only while no front end accepts them."""
+        """Refuse inference requests, which get here only before the first start and during a shutdown."""
         if is_control_path(request.url.path):
             return _no_such_control_route(app.routes, request.scope)
         reason = plane.health().unready_reason or "the front end is starting"

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter, ValidationError
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import ClientDisconnect
-from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from elastic_daemon.api.error_responses import bad_request, too_large, unavailable
+from elastic_daemon.api.body_budget import Body, BodyBudget
+from elastic_daemon.api.error_responses import RejectedError, bad_request, too_large, unavailable
 from elastic_daemon.api.route_policy import RoutePolicy, get_route_policy
 from elastic_daemon.frontend.middleware.hold_gate import ARRIVAL_TIME, HoldGate
 from elastic_daemon.frontend.middleware.json_body import (
@@ -31,6 +31,7 @@ from elastic_daemon.frontend.requests.admission import (
     AdmissionLimits,
     AdmissionQueue,
     count_engine_requests,
+    get_current_request,
 )
 
 T = TypeVar("T")
@@ -39,14 +40,6 @@ PRIORITY_HEADER = "X-Vllm-Priority"
 DEFAULT_PRIORITY = 0
 
 _BOOL, _INT = TypeAdapter(bool), TypeAdapter(int)
-
-
-class RejectedError(Exception):
-    """Rejects the current request with `response`."""
-
-    def __init__(self, response: Response) -> None:
-        super().__init__(response.status_code)
-        self.response = response
 
 
 @dataclass(frozen=True)
@@ -94,6 +87,7 @@ class AdmissionGate:
         self._app, self._queue, self._hold_gate, self._options = app, queue, hold_gate, options
         self._fail_requests = fail_requests
         self.limits = limits
+        self.budget = BodyBudget()
 
     def rejection_reason(self) -> str | None:
         """Return why a request with the default priority would be rejected, or None."""
@@ -111,10 +105,11 @@ class AdmissionGate:
             if policy.needs_rank:
                 await self._serve_generation(policy, scope, receive, send, stream)
             elif scope["method"] == "POST":
-                body = await self._read_body(receive)
-                scope = _with_parsed_body(scope, body)
-                self._count_requests(scope.get(PARSED_BODY_KEY))
-                await self._app(scope, _replay_body(body, receive), send)
+                with self.budget.open(receive) as body:
+                    await self._read_body(body)
+                    scope = _with_parsed_body(scope, body)
+                    self._count_requests(scope.get(PARSED_BODY_KEY))
+                    await self._call_app(scope, body, receive, send)
             else:
                 await self._app(scope, receive, send)
         except RejectedError as error:
@@ -133,9 +128,16 @@ class AdmissionGate:
             message = f"{queue.total_waiting} requests are already waiting: retry in {retry_s} s"
             raise RejectedError(unavailable(message, retry_s))
         finish = queue.start_http_request(now, self._fail_requests, admitted=not self._options.use_priority)
+
+        async def hold_unread() -> None:
+            """During an outage, room is freed only when it ends, so the hold timeout applies."""
+            if not hold_gate.is_serving():
+                self._reserve(policy, scope)
+                await hold_gate.wait_until_serving()
+
         try:
-            with hold_gate.limit_memory(receive, lambda: self._reserve(policy, scope)) as limited_receive:
-                body = await self._read_body(limited_receive)
+            with self.budget.open(receive) as body:
+                await self._read_body(body, hold_unread)
                 parsed_scope = _with_parsed_body(scope, body)
                 self._reserve(policy, parsed_scope)
                 if not hold_gate.is_serving():
@@ -143,10 +145,16 @@ class AdmissionGate:
                     del parsed_scope  # a parsed body can take many times the memory of its bytes
                     await hold_gate.hold(receive, stream if is_stream else None)
                     parsed_scope = _with_parsed_body(scope, body)
-            send = _add_retry_after(send) if self._options.use_priority else send
-            await self._app(parsed_scope, _replay_body(body, receive), send)
+                request = get_current_request()
+                body.is_processed = lambda: request.has_tokens or not request.unsubmitted
+                send = _add_retry_after(send) if self._options.use_priority else send
+                await self._call_app(parsed_scope, body, receive, send)
         finally:
             finish()
+
+    def _call_app(self, scope: Scope, body: Body, receive: Receive, send: Send) -> Awaitable[None]:
+        send = _release_on_response(body, send) if body.is_counted else send
+        return self._app(scope, _replay_body(body.take(), receive), send)
 
     def _reserve(self, policy: RoutePolicy, scope: Scope) -> None:
         content = scope.get(PARSED_BODY_KEY)
@@ -163,21 +171,29 @@ class AdmissionGate:
             raise RejectedError(bad_request(message))
         return count
 
-    async def _read_body(self, receive: Receive) -> bytes:
+    async def _read_body(self, body: Body, before_pause: Callable[[], Awaitable[None]] | None = None) -> None:
         """Reject a body that exceeds the JSON limits while it arrives, because parsing it would stall all clients."""
-        scanner, chunks, more = JsonScanner(), [], True
-        while more:
-            message = await receive()
-            if message["type"] == "http.disconnect":
-                raise ClientDisconnect
-            chunks.append(chunk := bytes(message.get("body", b"")))
+        scanner = JsonScanner()
+
+        def scan(chunk: bytes) -> int:
             scanner.feed(chunk)
             if (violation := scanner.find_violation(self._options.json_limits)) is not None:
                 reason = f"the request body is too expensive to parse: {violation}; split it into several requests"
                 raise RejectedError(too_large(reason))
-            more = message.get("more_body", False)
+            return scanner.values
+
+        await body.read(scan, before_pause)
         IS_LARGE_BODY.set(scanner.is_large)
-        return b"".join(chunks)
+
+
+def _release_on_response(body: Body, send: Send) -> Send:
+    """A client that does not read its response must not keep its room."""
+
+    def release_and_send(message: Message) -> Awaitable[None]:
+        body.release()
+        return send(message)
+
+    return release_and_send
 
 
 def _add_retry_after(send: Send) -> Send:
@@ -191,9 +207,9 @@ def _add_retry_after(send: Send) -> Send:
     return send_with_header
 
 
-def _with_parsed_body(scope: Scope, body: bytes) -> Scope:
+def _with_parsed_body(scope: Scope, body: Body) -> Scope:
     try:
-        return {**scope, PARSED_BODY_KEY: parse_json(body)}
+        return {**scope, PARSED_BODY_KEY: parse_json(body.join())}
     except (ValueError, RecursionError):  # the route reports the error
         return scope
 

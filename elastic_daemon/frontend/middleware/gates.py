@@ -10,9 +10,9 @@ from functools import partial
 from fastapi import FastAPI
 from starlette.types import Receive, Scope, Send
 
-from elastic_daemon.api.error_responses import unavailable
+from elastic_daemon.api.error_responses import RejectedError, unavailable
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
-from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, GateOptions, RejectedError
+from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, GateOptions
 from elastic_daemon.frontend.middleware.cost_gate import CostGate
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parsed_body

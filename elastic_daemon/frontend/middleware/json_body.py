@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 from fastapi import FastAPI
 from fastapi.routing import APIRoute, request_response
+from pydantic import BaseModel
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -97,12 +98,16 @@ class JsonScanner:
         self.depth, self.max_depth = depths[-1], max(self.max_depth, *depths)
 
     @property
+    def values(self) -> int:
+        return self.commas + self.containers
+
+    @property
     def is_large(self) -> bool:
-        return self.size > LARGE_BODY_BYTES or self.commas + self.containers > LARGE_BODY_VALUES
+        return self.size > LARGE_BODY_BYTES or self.values > LARGE_BODY_VALUES
 
     def find_violation(self, limits: JsonLimits) -> str | None:
         """Describe the limit that the body exceeds so far, or return None."""
-        strings, values = self.quotes // 2, self.commas + self.containers
+        strings, values = self.quotes // 2, self.values
         if self.max_depth > limits.depth:
             return f"lists and objects are nested more than {limits.depth} deep"
         if self.containers > limits.containers:
@@ -141,10 +146,19 @@ def reuse_parsed_body(app: FastAPI, validate_large: Callable[[APIRoute, Request]
         async def handle(request: Request) -> Response:
             if PARSED_BODY_KEY in request.scope and IS_LARGE_BODY.get():
                 del request.scope[PARSED_BODY_KEY]
-                request._json = await validate_large(route, request)
-            elif PARSED_BODY_KEY in request.scope:
+                return await handle_large(request)
+            if PARSED_BODY_KEY in request.scope:
                 request._json = request.scope.pop(PARSED_BODY_KEY)
             return await handler(request)
+
+        async def handle_large(request: Request) -> Response:
+            """Free the bytes and the unknown fields, which would otherwise be kept until a stream ends."""
+            content = request._json = await validate_large(route, request)
+            request._body = b"{}"  # FastAPI skips an empty body
+            response = await handler(request)
+            if isinstance(content, BaseModel) and content.model_extra:
+                content.model_extra.clear()
+            return response
 
         return handle
 

@@ -14,9 +14,9 @@ from fastapi import FastAPI, Request
 from starlette.responses import JSONResponse, StreamingResponse
 from vllm.entrypoints.anthropic.protocol import AnthropicErrorResponse
 
+from elastic_daemon.api import body_budget
 from elastic_daemon.api.error_responses import bad_request
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
-from elastic_daemon.frontend.middleware import hold_gate
 from elastic_daemon.frontend.middleware.gates import Gates
 from elastic_daemon.frontend.requests.admission import AdmissionQueue
 from elastic_daemon.frontend.requests.availability import Availability
@@ -165,7 +165,7 @@ async def test_held_request_that_does_not_stream_keeps_its_status():
 
 @pytest.mark.parametrize("padding", [0, 1 << 20], ids=["read", "paused"])
 async def test_urgent_request_displaces_a_held_one(padding, monkeypatch):
-    monkeypatch.setattr(hold_gate, "MAX_HELD_BYTES", 0)
+    monkeypatch.setattr(body_budget, "BUDGET_BYTES", 0)
     server = Server("priority", max_waiting=1)
     async with server.connect() as http:
 

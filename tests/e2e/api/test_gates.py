@@ -6,7 +6,7 @@ import contextlib
 import json
 import os
 import signal
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import httpx
 import pytest
@@ -15,9 +15,10 @@ from tests.e2e.cluster import Cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci, pytest.mark.newer_vllm]
 
+MAX_WAITING = 4
 OPTIONS = (
     *("--data-parallel-size", "2", "--survive-losses", "0", "--watchdog", "off", "--api-server-count", "2"),
-    *("--max-waiting", "4", "--scheduling-policy", "priority", "--sse-keep-alive-interval", "1"),
+    *("--max-waiting", str(MAX_WAITING), "--scheduling-policy", "priority", "--sse-keep-alive-interval", "1"),
     *("--enable-request-id-headers", "--enable-scale-out"),
 )
 MESSAGES = {"model": "tiny-moe", "max_tokens": 4, "messages": [{"role": "user", "content": "add 1 + 2"}]}
@@ -98,8 +99,11 @@ def test_urgent_requests_displace_queued_ones(cluster):
 
 
 def test_supervisor_rejects_in_the_same_format(cluster):
-    with cluster.without_front_end():
-        rejected = post(cluster, "/v1/messages", MESSAGES)
+    with ThreadPoolExecutor(MAX_WAITING + 1) as clients:
+        with cluster.without_front_end():
+            posts = [clients.submit(post, cluster, "/v1/messages", MESSAGES) for _ in range(MAX_WAITING + 1)]
+            rejected = next(as_completed(posts)).result()
+        assert sorted(held.result().status_code for held in posts) == [200] * MAX_WAITING + [503]
     assert (rejected.status_code, rejected.headers["x-request-id"], rejected.json()["type"]) == (503, "mine", "error")
     cluster.wait_until_ok()
 

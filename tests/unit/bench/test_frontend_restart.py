@@ -17,8 +17,9 @@ from tests.unit.bench.reports import render
 
 def test_target_applies_to_the_slowest_restart() -> None:
     fast, slow = Restart(0.9, 1.2, 20, 8), Restart(4.8, 5.1, 90, 7)
-    (target,) = RestartReport(restarts=[fast], starts=[12.0]).thresholds()
+    target, refused = RestartReport(restarts=[fast], starts=[12.0]).thresholds()
     assert (target.value, target.limit, target.met) == (pytest.approx(0.1), 0.4, True)
+    assert (refused.value, refused.met) == (20, False)
     report = RestartReport(["kill 3: no"], restarts=[fast, slow], starts=[12.0])
     assert re.search(r"0\.425.* <= 0\.4 NOT met", render(report)) and "kill 3: no" in render(report)
     assert re.findall(r"\d+", str(report.tables()[-1])) == ["15", "110"], "dropped streams and failed attempts"

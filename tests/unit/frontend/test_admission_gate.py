@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
+from elastic_daemon.api import body_budget
 from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, GateOptions
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.middleware.json_body import parse_json
@@ -41,6 +42,7 @@ class Engine:
 
     def __init__(self, queue: AdmissionQueue) -> None:
         self.go = asyncio.Event()
+        self.num_submitted = 0
         self._queue = queue
         self._ids = map(str, itertools.count())
 
@@ -52,6 +54,7 @@ class Engine:
 
     async def _generate(self) -> None:
         self._queue.add(id_ := next(self._ids))
+        self.num_submitted += 1
         await self.go.wait()
         self._queue.on_first_token(id_, time.monotonic())
         self._queue.remove([id_])
@@ -170,13 +173,13 @@ async def test_batch_is_admitted_or_rejected_as_a_whole() -> None:
 
         first = asyncio.create_task(http.post("/v1/completions", json={"prompt": ["a", "b", "c"]}))
         await wait_for_queue(queue, 3)
-        rejected = await http.post("/v1/completions", json={"prompt": ["a", "b"]})
+        rejected = await http.post("/v1/completions", json={"prompt": ["a", "b", "c"]})
         assert rejected.status_code == 503 and int(rejected.headers["retry-after"]) > 0
-        assert numbers_in(rejected.json()["error"]["message"]) == [3, 2, int(rejected.headers["retry-after"])]
+        assert numbers_in(rejected.json()["error"]["message"]) == [3, 3, int(rejected.headers["retry-after"])]
         assert (queue.waiting, queue.num_rejected) == (3, 1)
-        second = asyncio.create_task(http.post("/v1/completions", json={"prompt": ["d"]}))
-        await wait_for_queue(queue, 4)
-        assert (await http.post("/v1/completions", json={"prompt": "e"})).status_code == 503
+        second = asyncio.create_task(http.post("/v1/completions", json={"prompt": ["d", "e"]}))
+        await wait_for_queue(queue, 5)  # a batch takes at most half of the queue
+        assert (await http.post("/v1/completions", json={"prompt": "f"})).status_code == 503
         engine.go.set()
         assert [(await response).status_code for response in (first, second)] == [200, 200]
         large_batch = {"prompt": ["x" * 200_000] * 4}
@@ -228,3 +231,18 @@ async def test_complex_body_is_rejected_while_uploading() -> None:
         assert (await http.post("/v1/completions", json={"prompt": [7] * 200_000})).is_success
     assert slowest < 1.0, "CPU time of this process, including the client"
     assert queue.waiting == 0
+
+
+async def test_submitted_request_does_not_keep_the_body_budget(monkeypatch) -> None:
+    monkeypatch.setattr(body_budget, "BUDGET_BYTES", 1 << 20)
+    queue = AdmissionQueue()
+    gate = make_gate(engine := Engine(queue), queue, AdmissionLimits(4096, 600.0))
+    body = {"prompt": "x" * (2 << 20)}
+    async with serving(gate) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=30) as http:
+        posts = [asyncio.create_task(http.post("/v1/completions", json=body)) for _ in range(3)]
+        async with asyncio.timeout(30):
+            while engine.num_submitted < 3:
+                await asyncio.sleep(0.005)
+        engine.go.set()
+        assert [(await response).status_code for response in posts] == [200] * 3
+    assert gate.budget.used == 0

@@ -7,8 +7,8 @@ import httpx
 import pytest
 from starlette.responses import PlainTextResponse
 
+from elastic_daemon.api.close_connections import CloseConnections
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
-from elastic_daemon.frontend.middleware.close_connections import CloseConnections
 from elastic_daemon.frontend.middleware.drain_gate import HANDOVER_QUIET_S, DrainGate
 
 

@@ -11,9 +11,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
-from elastic_daemon.api.error_responses import unavailable
-from elastic_daemon.frontend.middleware import hold_gate
-from elastic_daemon.frontend.middleware.admission_gate import RejectedError
+from elastic_daemon.api import body_budget
+from elastic_daemon.api.error_responses import RejectedError, unavailable
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.requests.admission import AdmissionLimits, AdmissionQueue
 from tests.unit.api.http_server import serving
@@ -106,7 +105,7 @@ async def test_disconnected_client_leaves_the_queue() -> None:
 
 async def test_held_bodies_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     limit = 4 << 20
-    monkeypatch.setattr(hold_gate, "MAX_HELD_BYTES", limit)
+    monkeypatch.setattr(body_budget, "BUDGET_BYTES", limit)
     hold = Hold()
     gate = hold.make_app()
     async with serving(gate) as (host, port), httpx.AsyncClient(timeout=60) as http:
@@ -115,8 +114,7 @@ async def test_held_bodies_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
             for _ in range(3)
         ]
         await wait_for_held(hold, 3)
-        assert hold.gate._held_bytes >= limit
-        assert hold.gate._held_bytes < limit + 3 * (1 << 20), "at most one more chunk per request"
+        assert 0 < gate.budget.used < limit + 3 * (1 << 20), "at most one more chunk per request"
         hold.released.set_result(None)
         assert [(await request).json()["bytes"] for request in held] == [limit] * 3
-        assert hold.gate._held_bytes == 0
+        assert gate.budget.used == 0

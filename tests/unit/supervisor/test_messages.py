@@ -328,7 +328,9 @@ async def test_new_supervisor_resends_the_reloaded_settings(
 ) -> None:
     supervisor = RecordingSupervisor()
     supervisor._restore_snapshot(
-        SimpleNamespace(controller=SimpleNamespace(ranks=()), settings=Settings(max_waiting=7))
+        SimpleNamespace(
+            controller=SimpleNamespace(ranks=(), served=True, stop_by=None), settings=Settings(max_waiting=7)
+        )
     )
     supervisor.publish(SNAPSHOT)
     server = await supervisor.listen(path := str(socket_dir / "control.sock"))

@@ -1,4 +1,4 @@
-"""ASGI middleware that ends keep-alive connections during a handover, so that clients reconnect to the next head."""
+"""ASGI middleware that ends keep-alive connections, so that clients reconnect to the server that takes over."""
 
 from __future__ import annotations
 
