@@ -160,13 +160,13 @@ class Zygote:
 
     def _configure(self, request: Configure) -> ModelInfo:
         from elastic_daemon.frontend.dry_run import dry_run_app
-        from elastic_daemon.rank.engine.structured_output import preload_grammar_backends
         from elastic_daemon.rank.preload import preload_for_ranks
         from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
         from elastic_daemon.vllm_compat.checkpoint.identity import identify_from_args, pin_draft_model, pin_model
         from elastic_daemon.vllm_compat.config.build import build_deployment
         from elastic_daemon.vllm_compat.config.rank import get_required_config
         from elastic_daemon.vllm_compat.gpuless import is_gpuless
+        from elastic_daemon.vllm_compat.grammar_backends import preload_grammar_backends
         from elastic_daemon.vllm_compat.overrides import override_attrs
 
         identity = identify_from_args(request.arguments)

@@ -7,6 +7,8 @@ WAVES_PER_EPOCH = 10**12
 
 NON_FINITE_LOGITS = "non_finite_logits"
 """The stop reason of an attempt that a rank ended, with finish reason ERROR, because of NaN or infinite logits."""
+GRAMMAR_TOO_SLOW = "grammar_too_slow"
+"""The stop reason of a request that a rank ended, with finish reason ERROR, because its grammar stalled a step."""
 
 
 def retry_attempt_id(request_id: str, number: int) -> str:

@@ -7,6 +7,7 @@ media. A small text request stays in the API server, because its size bounds its
 from __future__ import annotations
 
 import asyncio
+import copy
 import os
 import secrets
 import socket
@@ -22,20 +23,23 @@ from starlette.datastructures import State
 from starlette.requests import Request
 from vllm.config import VllmConfig
 from vllm.entrypoints.launchers.render.app_state import init_render_app_state
-from vllm.exceptions import VLLMValidationError
+from vllm.entrypoints.serve.engine.protocol import ErrorResponse
+from vllm.sampling_params import StructuredOutputsParams
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.middleware.json_body import IS_LARGE_BODY, parse_json
-from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.frontend.requests.validation import validate_params_cost
+from elastic_daemon.frontend.sandbox.grammars import (
+    GrammarTrials,
+    defer_structural_tag_validation,
+    forbid_grammar_parsing,
+    require_trials,
+    suppress_for_sandbox,
+)
 from elastic_daemon.frontend.sandbox.jobs import SandboxLimits
 from elastic_daemon.frontend.sandbox.long_text import cut_text_before_tokenizing
-from elastic_daemon.frontend.sandbox.pool import (
-    MAX_SANDBOXES,
-    JobTooExpensiveError,
-    SandboxPool,
-    SandboxUnavailableError,
-)
+from elastic_daemon.frontend.sandbox.pool import MAX_SANDBOXES, SandboxPool
+from elastic_daemon.frontend.sandbox.request_jobs import run_for_request as run_for_request
 from elastic_daemon.frontend.sandbox.zygote import start_zygote
 from elastic_daemon.vllm_compat import multimodal
 from elastic_daemon.vllm_compat.config.build import Deployment
@@ -60,6 +64,7 @@ def start_sandboxes(
     deployment: Deployment, settings: FrontendSettings, inherited: Iterable[socket.socket] = ()
 ) -> SandboxPool:
     """Call this before any thread starts. The sandboxes close the `inherited` sockets."""
+    defer_structural_tag_validation()
     mm_config = deployment.config.model_config.multimodal_config
     cache_gib = mm_config.mm_processor_cache_gb / MAX_SANDBOXES if mm_config is not None else 0
     zygote = start_zygote(partial(_make_state, deployment, cache_gib), int(cache_gib * 2**30), inherited)
@@ -76,16 +81,6 @@ def _make_state(deployment: Deployment, cache_gib: float) -> State:
         asyncio.run(init_render_app_state(deployment.config, state, args))
     cut_text_before_tokenizing()
     return state
-
-
-async def run_for_request(sandboxes: SandboxPool, activity: str, function: Callable[..., Any], *args: Any) -> Any:
-    """Like `SandboxPool.run`, with errors that vLLM's routes turn into 400 and 503."""
-    try:
-        return await sandboxes.run(activity, function, *args)
-    except JobTooExpensiveError as error:
-        raise VLLMValidationError(str(error)) from None
-    except SandboxUnavailableError as error:
-        raise NotServedError(str(error)) from None
 
 
 async def validate_in_sandbox(sandboxes: SandboxPool, route: APIRoute, request: Request) -> Any:
@@ -107,27 +102,38 @@ _get_adapter = cache(TypeAdapter)
 
 
 def offload_rendering(state: State, sandboxes: SandboxPool) -> None:
-    """Patch the renderers in the `state` of vLLM's application."""
-    config, online = state.vllm_config, state.online_renderer
-    if multimodal.decodes_video_on_gpu(config):  # CUDA cannot run under a sandbox's memory limit
-        return
+    """Patch the renderers and the engine client in the `state` of vLLM's application."""
+    config, online, trials = state.vllm_config, state.online_renderer, GrammarTrials(sandboxes)
+    require_trials(state.engine_client, trials)
+    forbid_grammar_parsing()
+    can_offload = not multimodal.decodes_video_on_gpu(config)  # CUDA cannot run under a sandbox's memory limit
     # A few bytes can describe a huge image or tensor.
     takes_media = config.model_config.supports_multimodal_inputs or config.model_config.enable_prompt_embeds
 
     def offload(name: str, inline: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         async def render(request: BaseModel, *args: Any, **kwargs: Any) -> Any:
-            if not (takes_media or IS_LARGE_BODY.get()):
-                return await inline(request, *args, **kwargs)
-            job = (_render, config.model_config.max_model_len, name, request, args, kwargs)
+            unadjusted = request
+            if not (can_offload and (takes_media or IS_LARGE_BODY.get())):
+                unadjusted = request if online.parser is None else copy.copy(request)
+                with suppress_for_sandbox():
+                    return await inline(request, *args, **kwargs)
+            job = (_render, config.model_config.max_model_len, name, unadjusted, args, kwargs)
             result, adjusted = await run_for_request(sandboxes, "processing the prompt", *job)
             request.__setstate__(adjusted.__getstate__())
             return result
 
-        return render
+        async def render_and_try_grammar(request: BaseModel, *args: Any, **kwargs: Any) -> Any:
+            """The trial is the last step that can refuse a streaming request before its response starts."""
+            result = await render(request, *args, **kwargs)
+            if not isinstance(result, ErrorResponse) and (structured := _get_grammar(request)) is not None:
+                await trials.validate(structured)
+            return result
+
+        return render_and_try_grammar
 
     def offload_tokens(inline: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         def process(*args: Any) -> Awaitable[Any]:
-            if IS_LARGE_BODY.get():
+            if can_offload and IS_LARGE_BODY.get():
                 return run_for_request(sandboxes, "detokenizing", _process_tokens, *args)
             return inline(*args)
 
@@ -135,6 +141,13 @@ def offload_rendering(state: State, sandboxes: SandboxPool) -> None:
 
     patches.wrap("frontend.sandboxed_rendering", online, **{name: partial(offload, name) for name in RENDER_METHODS})
     patches.wrap("frontend.sandboxed_rendering", online.renderer, tokenize_prompt_async=offload_tokens)
+
+
+def _get_grammar(request: Any) -> StructuredOutputsParams | None:
+    """Return the grammar of a rendered request. Beam search ignores it."""
+    if not hasattr(request, "extract_structured_outputs") or getattr(request, "use_beam_search", False):
+        return None
+    return request.extract_structured_outputs()
 
 
 async def _render(

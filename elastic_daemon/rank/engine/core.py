@@ -24,10 +24,10 @@ from vllm.config import VllmConfig
 from vllm.logging_utils.dump_input import dump_engine_exception
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType
+from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType, FinishReason
 from vllm.v1.engine.core import DPEngineCoreProc, EngineCore, EngineCoreProc
 from vllm.v1.engine.utils import EngineZmqAddresses
-from vllm.v1.request import Request
+from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
@@ -36,6 +36,7 @@ from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import HostProcessGroup, find_peer_lost
 from elastic_daemon.rank.distributed.store_client import StoreClient
 from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks, open_host_copies
+from elastic_daemon.rank.engine.grammar_isolation import isolate_grammars
 from elastic_daemon.rank.engine.outputs import OutputSender
 from elastic_daemon.rank.engine.prefill_budget import Activity
 from elastic_daemon.rank.engine.scheduler import ElasticScheduler
@@ -62,7 +63,7 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, get_rank_plan
 from elastic_daemon.vllm_compat.resume_request import restore_output_tokens
 from elastic_daemon.wire.codec import InvalidMessage
 from elastic_daemon.wire.control_client import ControlClient
-from elastic_daemon.wire.engine_ids import encode_zmq_identity, first_wave
+from elastic_daemon.wire.engine_ids import GRAMMAR_TOO_SLOW, encode_zmq_identity, first_wave
 from elastic_daemon.wire.rank_messages import (
     Call,
     EngineHandshake,
@@ -152,6 +153,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         executor = TPDriverExecutor if self.plan.tp_worker_fds else LocalExecutor
         EngineCoreProc.__init__(self, config, True, "", executor, True, engine_index=0)
         self.engine_index = incarnation  # set late: vLLM's constructor packs the index into two bytes
+        self._grammar_budget = isolate_grammars(self.structured_output_manager)
         self.enable_fault_tolerance = True
         self.ft_sentinel = ElasticFaultSentinel(self)
         self.worker = get_driver_worker(self.model_executor)
@@ -223,6 +225,16 @@ class ElasticEngineCore(DPEngineCoreProc):
                 guard = self.worker.model_runner.logits_guard
                 self._kv_pool.on_step_completed(() if guard is None else guard.non_finite_req_ids)
         super()._process_aborts_queue()
+        if req_ids := self._grammar_budget.end_step(self.scheduler.requests.values()):
+            self._fail_slow_grammars(req_ids)
+
+    def _fail_slow_grammars(self, req_ids: list[str]) -> None:
+        log.info("grammar_too_slow", request=req_ids[0], sequences=len(req_ids))
+        for request in self.scheduler.finish_requests(req_ids, RequestStatus.FINISHED_ERROR):
+            error = EngineCoreOutput(
+                request.request_id, [], finish_reason=FinishReason.ERROR, stop_reason=GRAMMAR_TOO_SLOW
+            )
+            self.output_queue.put_nowait((request.client_index, EngineCoreOutputs(outputs=[error])))
 
     def execute_dummy_batch(self) -> None:
         if self.worker.groups.dp.world_size == 1:

@@ -1,7 +1,4 @@
-"""Structured output support: preloaded grammar backends, and grammar state for resumed requests.
-
-vLLM lets a backend read the vocabulary on its first request. With 130,000 tokens that holds the GIL for seconds, so all
-ranks would wait, even during a recovery, and the watchdog would exclude this one. Backends are therefore built early.
+"""Structured output support: a backend for each request, and grammar state for resumed requests.
 
 A resumed request keeps the backend that the front end chose. Its output is replayed through the grammar in vLLM's
 compilation threads, because thousands of tokens take seconds, during which the main thread would appear hung.
@@ -10,84 +7,25 @@ compilation threads, because thousands of tokens take seconds, during which the 
 from __future__ import annotations
 
 import copy
-import os
-import pkgutil
-import signal
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, cast
 
 import structlog
-import torch
-from vllm.config import VllmConfig
-from vllm.tokenizers import cached_tokenizer_from_config
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.structured_output.backend_types import StructuredOutputBackend
 from vllm.v1.structured_output.request import StructuredOutputRequest
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
+from elastic_daemon.rank.engine.grammar_isolation import BudgetedGrammar
+from elastic_daemon.vllm_compat.grammar_backends import get_grammar_backends as get_grammar_backends
 from watchdog.system.threads import CallerRunsExecutor
 
 log = structlog.get_logger(__name__)
 
-GRAMMAR_BACKENDS = {
-    "xgrammar": "backend_xgrammar:XgrammarBackend",
-    "guidance": "backend_guidance:GuidanceBackend",
-    "outlines": "backend_outlines:OutlinesBackend",
-}
-"""The front end chooses one of these for each request, unless a flag selects one."""
-FORK_UNSAFE_BACKEND = "outlines"
-"""Forks cannot share its database, so it is only built for the vocabulary that it caches on the tokenizer."""
-TOKENIZER_CHECK_TIMEOUT_S = 60  # a slower tokenizer is left to the ranks, whose startup has its own timeout
 REASONING_SCAN_TOKENS = 64  # scanned at once for the end of reasoning, because some parsers rescan all earlier tokens
-
-_preloaded_backends: dict[str, StructuredOutputBackend] | None = None
-
-
-def get_grammar_backends(config: VllmConfig) -> dict[str, StructuredOutputBackend]:
-    """Return the usable backends by name, building them unless the zygote already has."""
-    return dict(_build_grammar_backends(config) if _preloaded_backends is None else _preloaded_backends)
-
-
-def preload_grammar_backends(config: VllmConfig) -> None:
-    """Load the tokenizer and backends once in the zygote, which saves each rank and front end seconds at startup.
-
-    A tokenizer can run arbitrary code, and forks lose its threads, so this is skipped unless a trial fork succeeds.
-    """
-    global _preloaded_backends
-    try:
-        run_in_fork(partial(_check_tokenizer_fork_safe, config), "tries the tokenizer")
-    except (RuntimeError, OSError) as error:
-        log.debug("tokenizer_not_shared", reason=str(error))
-    else:
-        _preloaded_backends = dict(_build_grammar_backends(config))
-
-
-def _check_tokenizer_fork_safe(config: VllmConfig) -> None:
-    signal.alarm(TOKENIZER_CHECK_TIMEOUT_S)
-    cached_tokenizer_from_config(config.model_config)
-    if len(os.listdir("/proc/self/task")) > 1 or torch.cuda.is_initialized():
-        raise RuntimeError("loading the tokenizer starts threads or initializes CUDA")
-
-
-def _build_grammar_backends(config: VllmConfig) -> Iterator[tuple[str, StructuredOutputBackend]]:
-    if (tokenizer := cached_tokenizer_from_config(config.model_config)) is None:
-        return
-    for name, path in GRAMMAR_BACKENDS.items():
-        if config.structured_outputs_config.backend not in ("auto", name):
-            continue
-        try:
-            backend_cls = pkgutil.resolve_name(f"vllm.v1.structured_output.{path}")
-            backend = backend_cls(config, tokenizer=tokenizer, vocab_size=config.model_config.get_vocab_size())
-        except Exception as error:  # an unsupported tokenizer can raise anything; requests for this backend then fail
-            log.debug("grammar_library_not_ready", library=name, reason=str(error))
-            continue
-        if name != FORK_UNSAFE_BACKEND:
-            yield name, backend
 
 
 class GrammarBackendSelector:
@@ -151,8 +89,11 @@ def fast_forward_grammar(request: Request, output: Sequence[int], manager: Struc
     assert isinstance(compiled, Future)
 
     def replay() -> Any:
-        # No deadlock: the compilation was submitted to the same pool earlier, so it is running or done.
-        replayed.structured_output_request.grammar = grammar = compiled.result()
+        if request.is_finished():
+            raise RuntimeError("the request has ended")
+        grammar = compiled.result()
+        # The step budget is for the main thread.
+        replayed.structured_output_request.grammar = grammar.inner if isinstance(grammar, BudgetedGrammar) else grammar
         accepted = _accept_output_tokens(replayed, output, manager)
         if accepted < len(output):
             log.error("grammar_rejects_output", request=request.request_id, accepted=accepted)
@@ -160,7 +101,15 @@ def fast_forward_grammar(request: Request, output: Sequence[int], manager: Struc
         structured.reasoning_ended = replayed.structured_output_request.reasoning_ended
         return grammar
 
-    structured.grammar = manager.executor.submit(replay)
+    def finish(done: Future[Any]) -> None:
+        if (error := done.exception()) is None:
+            ready.set_result(done.result())
+        else:
+            ready.set_exception(error)
+
+    structured.grammar = ready = Future[Any]()
+    # Submitted only then, because a replay that waits for its grammar would take the thread of another one.
+    compiled.add_done_callback(lambda _: manager.executor.submit(replay).add_done_callback(finish))
 
 
 def _accept_output_tokens(replayed: _ReplayedRequest, output: Sequence[int], manager: StructuredOutputManager) -> int:

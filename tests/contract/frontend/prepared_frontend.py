@@ -20,10 +20,10 @@ if __name__ == "__main__":
     from elastic_daemon.frontend.engine.failover_client import ElasticClient
     from elastic_daemon.frontend.http_server import ApiServer
     from elastic_daemon.frontend.middleware.control_proxy import ControlProxy
-    from elastic_daemon.rank.engine.structured_output import preload_grammar_backends
     from elastic_daemon.settings.schema import Settings
     from elastic_daemon.supervisor.frontend_link import make_frontend_settings
     from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.grammar_backends import preload_grammar_backends
 
     deployment = build_deployment(Settings().vllm_flags, 2, 1, "cpu")
     preload_grammar_backends(deployment.config)

@@ -8,9 +8,9 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core.kv_cache_utils import init_none_hash
 from vllm.v1.structured_output import backend_outlines, backend_xgrammar, utils
 
-from elastic_daemon.rank.engine import structured_output
 from elastic_daemon.rank.engine.scheduler import ElasticScheduler
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat import grammar_backends
 from tests.contract.rank.engine.test_resumed_grammars import BLOCK, GRAMMAR, Bench
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 @pytest.fixture
 def config(monkeypatch):
-    monkeypatch.setattr(structured_output, "_preloaded_backends", None)
+    monkeypatch.setattr(grammar_backends, "_preloaded_backends", None)
     init_none_hash(sha256)
     return EngineArgs(str(BUNDLED_MODEL), block_size=BLOCK, max_model_len=512).create_engine_config()
 
@@ -36,19 +36,19 @@ def test_requests_do_not_read_the_vocabulary(config, monkeypatch, backend):
 
 
 def test_unsupported_and_fork_unsafe_backends_are_left_out(config):
-    assert list(structured_output.get_grammar_backends(config)) == ["xgrammar"]
+    assert list(grammar_backends.get_grammar_backends(config)) == ["xgrammar"]
 
 
 def test_only_the_configured_backend_is_built(config, monkeypatch):
     read = []
     monkeypatch.setattr(backend_outlines, "get_outlines_vocabulary", read.append)
     config.structured_outputs_config.backend = "xgrammar"
-    assert (list(structured_output.get_grammar_backends(config)), read) == (["xgrammar"], [])
+    assert (list(grammar_backends.get_grammar_backends(config)), read) == (["xgrammar"], [])
 
 
 def test_ranks_reuse_the_preloaded_backends(config):
-    structured_output.preload_grammar_backends(config)
-    first, second = (structured_output.get_grammar_backends(config)["xgrammar"] for _ in range(2))
+    grammar_backends.preload_grammar_backends(config)
+    first, second = (grammar_backends.get_grammar_backends(config)["xgrammar"] for _ in range(2))
     assert first is second
 
 
@@ -59,7 +59,7 @@ def hang():
 @pytest.mark.parametrize("load", [lambda: threading.Thread(target=hang).start(), fail, hang])
 def test_tokenizer_that_starts_a_thread_fails_or_hangs_is_not_preloaded(config, monkeypatch, load):
     loaded = []
-    monkeypatch.setattr(structured_output, "TOKENIZER_CHECK_TIMEOUT_S", 1)
-    monkeypatch.setattr(structured_output, "cached_tokenizer_from_config", lambda _: loaded.append(load()))
-    structured_output.preload_grammar_backends(config)
-    assert (loaded, structured_output._preloaded_backends) == ([], None)
+    monkeypatch.setattr(grammar_backends, "TOKENIZER_CHECK_TIMEOUT_S", 1)
+    monkeypatch.setattr(grammar_backends, "cached_tokenizer_from_config", lambda _: loaded.append(load()))
+    grammar_backends.preload_grammar_backends(config)
+    assert (loaded, grammar_backends._preloaded_backends) == ([], None)
