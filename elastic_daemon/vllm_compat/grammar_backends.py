@@ -20,7 +20,7 @@ import torch
 from vllm.config import VllmConfig
 from vllm.tokenizers import cached_tokenizer_from_config
 from vllm.v1.structured_output.backend_types import StructuredOutputBackend
-from xgrammar.base import _core
+from xgrammar.tvm_ffi_binding._ffi_api import GrammarMatcher
 
 from elastic_daemon import patches
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
@@ -94,7 +94,7 @@ def _build_grammar_backends(config: VllmConfig) -> Iterator[tuple[str, Structure
         return
     # The trial limits CPU time. This limit on wall time would fail an accepted regex on a busy rank, and stops nothing.
     os.environ.setdefault("VLLM_REGEX_COMPILATION_TIMEOUT_S", "0")
-    patches.apply("grammar.matcher_gil", _core.GrammarMatcher, __init_handle_by_constructor__=_construct_without_gil)
+    patches.apply("grammar.matcher_gil", GrammarMatcher, __init_handle_by_constructor__=_construct_without_gil)
     for name in AUTO_BACKENDS:
         if config.structured_outputs_config.backend not in ("auto", name):
             continue

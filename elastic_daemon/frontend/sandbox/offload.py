@@ -39,7 +39,7 @@ from elastic_daemon.frontend.sandbox.grammars import (
 from elastic_daemon.frontend.sandbox.jobs import SandboxLimits
 from elastic_daemon.frontend.sandbox.long_text import cut_text_before_tokenizing
 from elastic_daemon.frontend.sandbox.pool import MAX_SANDBOXES, SandboxPool
-from elastic_daemon.frontend.sandbox.request_jobs import run_for_request as run_for_request
+from elastic_daemon.frontend.sandbox.request_jobs import run_for_request
 from elastic_daemon.frontend.sandbox.zygote import start_zygote
 from elastic_daemon.vllm_compat import multimodal
 from elastic_daemon.vllm_compat.config.build import Deployment
@@ -53,6 +53,8 @@ MEMORY_PER_CONTEXT_TOKEN = 1280
 """A prompt that fits must be served. Tokenizing English text takes about 600 bytes per token."""
 
 MAX_VALIDATION_ERRORS = 100
+
+_OWN_PARSER = "the parser of the sandbox's renderer"
 
 
 def get_sandbox_limits(settings: FrontendSettings, config: VllmConfig) -> SandboxLimits:
@@ -117,6 +119,8 @@ def offload_rendering(state: State, sandboxes: SandboxPool) -> None:
                 unadjusted = request if online.parser is None else copy.copy(request)
                 with suppress_for_sandbox():
                     return await inline(request, *args, **kwargs)
+            if kwargs.get("parser") is not None:  # a local class, which pickle cannot name
+                kwargs["parser"] = _OWN_PARSER
             job = (_render, config.model_config.max_model_len, name, unadjusted, args, kwargs)
             result, adjusted = await run_for_request(sandboxes, "processing the prompt", *job)
             request.__setstate__(adjusted.__getstate__())
@@ -156,6 +160,8 @@ async def _render(
     online = state.online_renderer
     online.model_config.max_model_len = max_model_len  # ranks may have lowered it
     online.renderer.api_process_rank = secrets.randbits(64)  # as in `make_llm`
+    if kwargs.get("parser") == _OWN_PARSER:
+        kwargs["parser"] = online.parser
     result = await getattr(online, name)(request, *args, **kwargs)
     if hasattr(request, "to_sampling_params") and not getattr(request, "use_beam_search", False):
         validate_params_cost(request.to_sampling_params(1, {}), online.renderer.tokenizer)

@@ -301,6 +301,17 @@ SCHEDULER = (
         "its grammar may be a future",
         attributes=("_grammar", "grammar", "params", "reasoning_ended"),
     ),
+    ReliedOn(
+        "vllm.sampling_params.SamplingParams._validate_structured_outputs",
+        "validates a grammar and chooses its backend in a sandbox, and does nothing without a configuration",
+        ("self", "model_config", "structured_outputs_config", "tokenizer"),
+    ),
+    ReliedOn(f"{_GRAMMARS}.request.get_structured_output_key", "what a trial compiles", ("params",)),
+    ReliedOn(
+        "vllm.entrypoints.generate.base.protocol.validate_structural_tag_payload",
+        "moved from the request models to a grammar's trial",
+        ("payload", "parameter"),
+    ),
     ReliedOn("vllm.sampling_params.StructuredOutputsParams", "names the grammar backend", attributes=("_backend",)),
     ReliedOn(
         "vllm.sampling_params.SamplingParams", "carries the output of a resumed request", attributes=("extra_args",)

@@ -90,9 +90,12 @@ def test_tool_parser_that_parses_a_grammar_gives_small_and_large_requests_the_sa
 
 
 def test_grammar_that_becomes_slow_fails_only_its_request(post):
-    ambiguous = 'root ::= "b"{40} x "c"\nx ::= x x x | "a" | "aa"'  # its first tokens pass the trial
+    # Its first tokens pass the trial. Then each token can be parsed in ever more ways.
+    rules = [f"x{index}" for index in range(16)]
+    alternatives = " | ".join(f"{first} {second}" for first in rules for second in rules)
+    ambiguous = 'root ::= "b"{40} x0 "c"\n' + "".join(f'{rule} ::= {alternatives} | "a"\n' for rule in rules)
     tokens = post("/tokenize", {"prompt": "ab", "add_special_tokens": False}).json()["tokens"]
-    fields = {"max_tokens": 2000, "n": 16, "logit_bias": dict.fromkeys(tokens, 100)}
+    fields = {"max_tokens": 2000, "n": 4, "logit_bias": dict.fromkeys(tokens, 100)}
     response = post("/v1/completions", {**COMPLETION, **fields, "structured_outputs": {"grammar": ambiguous}})
     assert (response.status_code, "ambiguous" in response.text) == (400, True), response.text
     assert post("/v1/completions", {**COMPLETION, "structured_outputs": {"regex": "[0-9]+"}}).status_code == 200
