@@ -77,6 +77,11 @@ def get_resume_tokens(params: SamplingParams | None) -> list[int]:
     return list(extra.get(RESUME_KEY, ()))
 
 
+def has_output(request: Request) -> bool:
+    """Return True if a request has output, including resumed output that is withheld while its grammar compiles."""
+    return bool(request.num_output_tokens or get_resume_tokens(request.sampling_params))
+
+
 def restore_output_tokens(request: Request) -> None:
     """Append a resumed request's output tokens, as if it had been preempted after them.
 

@@ -17,10 +17,11 @@ from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.engine.core_client import AsyncMPClient, BackgroundResources
 
 from elastic_daemon.frontend.load_metrics import GroupLoad
-from elastic_daemon.frontend.requests.admission import SharedRequestCounts
+from elastic_daemon.frontend.requests.admission import SharedRequestCounts, get_current_request, is_in_http_request
 from elastic_daemon.frontend.requests.availability import Availability
 from elastic_daemon.frontend.requests.cost import wait_for_time_slice
 from elastic_daemon.frontend.requests.observer import RequestObserver
+from elastic_daemon.vllm_compat.request_group import set_group
 from elastic_daemon.wire.frontend_messages import Membership
 
 PER_RANK_CACHE_LABELS = ("block_size", "kv_cache_size_tokens", "kv_cache_max_concurrency")
@@ -94,6 +95,8 @@ class BaseEngineClient(AsyncMPClient):
             raise
 
     async def add_request_async(self, request: EngineCoreRequest) -> None:
+        if is_in_http_request():  # otherwise, an API server has set the group
+            set_group(request.sampling_params, get_current_request().group)
         try:
             await wait_for_time_slice()
             await self._add_request(request)

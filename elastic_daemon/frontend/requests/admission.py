@@ -5,6 +5,9 @@ exceeds the timeout. The estimate uses the dequeue rate, which is measured only 
 delays requests but rejects none unless the queue fills. It is also measured only while the queue is non-empty, because
 otherwise it reflects demand and not capacity.
 
+Ranks let other requests overtake a batch, which is an HTTP request with several prompts or choices. The largest batch
+is therefore left out of the estimate, and takes at most half of the queue, so that one request locks out no others.
+
 With priority scheduling, less urgent requests do not count against a new one. If the queue then exceeds its limit, the
 least urgent requests are displaced: they get a 503.
 """
@@ -15,13 +18,14 @@ import asyncio
 import itertools
 import math
 import mmap
+import uuid
 from array import array
 from bisect import bisect_left, bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter
 
@@ -167,6 +171,8 @@ class HttpRequest:
     """The number of its engine requests that the engine client has not received yet."""
     submitted: set[str] = field(default_factory=set)
     """Its submitted engine requests without a first token."""
+    group: str | None = None
+    """The id that its engine requests carry to the ranks, if it has several."""
     priority: int | None = None
     """None without priority scheduling."""
     pending_limit: int | None = None
@@ -185,6 +191,36 @@ def get_current_request() -> HttpRequest:
     return _CURRENT_REQUEST.get(None) or HttpRequest()
 
 
+def is_in_http_request() -> bool:
+    return _CURRENT_REQUEST.get(None) is not None
+
+
+class Batch(NamedTuple):
+    waiting: int
+    priority: int
+
+
+class WaitingBatches:
+    """The HTTP requests that have several waiting engine requests."""
+
+    def __init__(self) -> None:
+        self._batches: dict[HttpRequest, Batch] = {}
+        self._counts: Counter[Batch] = Counter()  # thousands of batches have only a few distinct sizes
+
+    def update(self, request: HttpRequest) -> None:
+        if (previous := self._batches.pop(request, None)) is not None:
+            self._counts[previous] -= 1
+            if not self._counts[previous]:
+                del self._counts[previous]
+        if (waiting := request.unsubmitted + len(request.submitted)) > 1:
+            self._batches[request] = batch = Batch(waiting, request.priority or 0)
+            self._counts[batch] += 1
+
+    @property
+    def largest(self) -> Batch:
+        return max(self._counts, default=Batch(0, 0))
+
+
 class SharedRequestCounts:
     """Each API server's waiting and unfinished request counts, in shared memory. Create this before forking."""
 
@@ -192,6 +228,7 @@ class SharedRequestCounts:
         self._waiting = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
         self._unfinished = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
         self._confirmed = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
+        self._largest_batch = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
         self.priorities = SharedPriorities(processes)
         self.process_index = 0
 
@@ -199,9 +236,14 @@ class SharedRequestCounts:
         """Select the counts that the setters write."""
         self.process_index = process
 
-    def set_waiting(self, waiting: int, unconfirmed: int = 0) -> None:
+    def set_waiting(self, waiting: int, unconfirmed: int = 0, largest_batch: int = 0) -> None:
         self._waiting[self.process_index] = waiting
         self._confirmed[self.process_index] = waiting - unconfirmed
+        self._largest_batch[self.process_index] = largest_batch
+
+    def count_exempt(self, max_waiting: int) -> int:
+        """Count the largest batch's waiting requests beyond half of `max_waiting`, which use no queue capacity."""
+        return max(max(self._largest_batch) - math.ceil(max_waiting / 2), 0)
 
     def total_confirmed(self) -> int:
         return sum(self._confirmed)
@@ -214,7 +256,7 @@ class SharedRequestCounts:
 
     def reset(self, process: int) -> None:
         """Clear the counts of an API server that has exited."""
-        self._waiting[process] = self._unfinished[process] = self._confirmed[process] = 0
+        self._waiting[process] = self._unfinished[process] = self._confirmed[process] = self._largest_batch[process] = 0
         self.priorities.clear(process)
 
     @property
@@ -234,6 +276,7 @@ class AdmissionQueue:
         """The start time of each unfinished upload. Uploads use capacity, but do not affect the dequeue rate."""
         self._awaiting_first_token: dict[str, HttpRequest] = {}
         self._unconfirmed = 0
+        self._batches = WaitingBatches()
         self._by_priority: list[HttpRequest] = []
         """One entry per waiting engine request, in scheduling order. It is empty without priority scheduling."""
         self._priorities = array("q")
@@ -275,11 +318,11 @@ class AdmissionQueue:
     ) -> int | None:
         """Decide on `incoming` more requests. Unless `is_new`, the wait has been checked, and only capacity counts."""
         ahead, rate = self._count_ahead(now, priority), self.dequeue_rate.rate(now, limits.window_s)
-        others = self.total_waiting - ahead
+        exempt = self._shared_counts.count_exempt(limits.max_waiting)
         if priority is not None:
             # Batches that have tokens are not displaced, and can thus keep the queue at up to twice its limit.
-            less_urgent = sum(count_less_urgent(row, priority) for row in self._shared_counts.priorities.read())
-            others -= min(less_urgent, limits.max_waiting)
+            exempt += sum(count_less_urgent(row, priority) for row in self._shared_counts.priorities.read())
+        others = self.total_waiting - ahead - min(exempt, limits.max_waiting)
         serving = is_new and self.dequeue_rate.is_serving
         return compute_retry_after(ahead, rate, limits, serving=serving, incoming=incoming, other_waiting=others)
 
@@ -287,13 +330,16 @@ class AdmissionQueue:
         """Count the requests that a new one would wait for."""
         slow = itertools.takewhile(lambda since: now - since > SLOW_UPLOAD_S, self._uploading.values())
         less_urgent = 0 if priority is None else count_less_urgent(self._priorities, priority)
-        return self.waiting - sum(1 for _ in slow) - less_urgent
+        batch = self._batches.largest
+        overtaken = batch.waiting if batch.priority == (priority or 0) else 0
+        return self.waiting - sum(1 for _ in slow) - less_urgent - overtaken
 
     def rejection_reason(self, limits: AdmissionLimits, now: float, priority: int | None = None) -> str | None:
         """Return why a new request would be rejected, or None, without counting a rejection."""
         if self._retry_after(limits, now, priority) is None:
             return None
-        if self.total_waiting >= limits.max_waiting or not (rate := self.dequeue_rate.rate(now, limits.window_s)):
+        counted = self.total_waiting - self._shared_counts.count_exempt(limits.max_waiting)
+        if counted >= limits.max_waiting or not (rate := self.dequeue_rate.rate(now, limits.window_s)):
             return f"the queue is full with {self.total_waiting} waiting requests"
         wait_s = self._count_ahead(now, priority) / rate
         return f"a new request would wait {wait_s:.0f} s, and the queue timeout is {limits.queue_timeout_s:g} s"
@@ -337,6 +383,7 @@ class AdmissionQueue:
         )
         if retry_s is None:
             current.priority, current.pending_limit = priority, None if priority is None else limits.max_waiting
+            current.group = uuid.uuid4().hex if requests > 1 else None
         else:
             self.num_rejected += 1
         self._set_unsubmitted(current, requests if retry_s is None else reserved)
@@ -356,7 +403,7 @@ class AdmissionQueue:
         """Displace this process's share of the least urgent requests beyond `max_waiting`, the newest first."""
         counts = self._shared_counts
         priorities = counts.priorities.read()  # before the total, so that a concurrent displacement is not repeated
-        if (excess := counts.total_confirmed() - max_waiting) <= 0:
+        if (excess := counts.total_confirmed() - counts.count_exempt(max_waiting) - max_waiting) <= 0:
             return
         kept = len(self._by_priority) - count_displaced(priorities, counts.process_index, excess)
         for request in self._by_priority[kept:]:
@@ -406,7 +453,8 @@ class AdmissionQueue:
         self._resize_entries(request, change)
 
     def _resize_entries(self, request: HttpRequest, change: int) -> None:
-        """Add or remove entries of `request` in the priority order."""
+        """Account for a change in the number of waiting engine requests of `request`."""
+        self._batches.update(request)
         if request.priority is None or not change:
             return
         if change > 0:
@@ -419,10 +467,10 @@ class AdmissionQueue:
             del self._by_priority[index], self._priorities[index]
 
     def _publish(self) -> None:
-        self._shared_counts.set_waiting(self.waiting, self._unconfirmed)
+        self._shared_counts.set_waiting(self.waiting, self._unconfirmed, self._batches.largest.waiting)
         self._shared_counts.priorities.write(self._shared_counts.process_index, self._priorities)
 
     def _on_shrink(self) -> None:
         self._publish()
-        if self.waiting == len(self._uploading):
+        if self.waiting - self._batches.largest.waiting == len(self._uploading):
             self.dequeue_rate.on_queue_empty()

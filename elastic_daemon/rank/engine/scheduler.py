@@ -18,7 +18,6 @@ from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 from vllm.v1.core.sched.request_queue import SchedulingPolicy
-from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.core.single_type_kv_cache_manager import (
     ChunkedLocalAttentionManager,
     FullAttentionManager,
@@ -32,7 +31,8 @@ from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon import patches
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
-from elastic_daemon.patches.scheduler import Scheduler032, blocking_adapter, during_construction, guard_allocation
+from elastic_daemon.patches.scheduler import blocking_adapter, during_construction, guard_allocation
+from elastic_daemon.rank.engine.fair_scheduler import FairScheduler
 from elastic_daemon.rank.engine.prefill_budget import (
     SHORT_PREFILL_TOKENS,
     Activity,
@@ -55,6 +55,7 @@ from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.resume_request import (
     get_resume_tokens,
+    has_output,
     restore_output_tokens,
     save_output_tokens,
     wants_prompt_logprobs,
@@ -65,13 +66,6 @@ APPEND_ONLY_MANAGERS = (FullAttentionManager, SlidingWindowManager, ChunkedLocal
 """Managers whose blocks a step only appends to. They never free a block that the last completed step still needs."""
 
 _get_block_id = attrgetter("block_id")
-
-_Base: Any = Scheduler032 if VLLM.needs_scheduler_fixes else Scheduler
-
-
-def _has_output(request: Request) -> bool:
-    """Return True if a request has output, including resumed output that is withheld while its grammar compiles."""
-    return bool(request.num_output_tokens or get_resume_tokens(request.sampling_params))
 
 
 def _needs_long_prefill(request: Request) -> bool:
@@ -92,7 +86,7 @@ class _TimedStep(NamedTuple):
     limited: bool
 
 
-class ElasticScheduler(_Base):
+class ElasticScheduler(FairScheduler):
     """A scheduler that tracks which KV blocks the steps in flight write, so that an abort can invalidate them.
 
     The prefix cache also offers such blocks when no request owns them: a request can be aborted or preempted while its
@@ -219,7 +213,7 @@ class ElasticScheduler(_Base):
         """
 
         def sort_key(request: Request) -> tuple[float, float]:
-            if not _has_output(request):
+            if not has_output(request):
                 return math.inf, request.arrival_time
             steps = math.ceil(request.num_tokens / self.max_num_scheduled_tokens)
             return steps if request.request_id in self._migrated_req_ids else 0, request.arrival_time
@@ -233,7 +227,7 @@ class ElasticScheduler(_Base):
 
     def _reorder_waiting_by_cached_prefix(self) -> None:
         """Let nothing overtake a request with output. vLLM only protects the requests that it preempted itself."""
-        if self.waiting and not _has_output(self.waiting.peek_request()):
+        if self.waiting and not has_output(self.waiting.peek_request()):
             super()._reorder_waiting_by_cached_prefix()
 
     @contextlib.contextmanager
@@ -579,7 +573,7 @@ class ElasticScheduler(_Base):
         """
         if not request.lora_request or request.num_computed_tokens:
             return False
-        if not _has_output(request):
+        if not has_output(request):
             return bool(request.lora_request.lora_int_id == self._yielding_lora_id)
         if self._yielding_lora_id is None and request.request_id in self._migrated_req_ids:
             self._yielding_lora_id = blocking_adapter(self, request)

@@ -20,6 +20,7 @@ from elastic_daemon.frontend.requests.admission import (
     DequeueRate,
     SharedRequestCounts,
     compute_retry_after,
+    get_current_request,
 )
 from elastic_daemon.settings.schema import Settings
 
@@ -340,3 +341,36 @@ def test_one_slow_request_does_not_make_light_traffic_set_the_rate() -> None:
         queue.on_first_token(str(name), 3.0 * name)
     enqueue(queue, range(100, 500), LONG_TIMEOUT, 6.0 * MIN_RATE_SAMPLES)
     assert queue.waiting == 401
+
+
+def enqueue_batch(queue, name, size, limits, now=0.0):
+    queue.start_http_request(now)
+    assert queue.reserve_batch(size, limits, now) is None
+    for index in range(size):
+        queue.add(f"{name}{index}")
+    return get_current_request()
+
+
+def test_only_batches_form_groups():
+    queue = AdmissionQueue()
+    first, second, single = (enqueue_batch(queue, *batch, LIMITS).group for batch in (("a", 2), ("b", 2), ("c", 1)))
+    assert single is None and len({first, second, single}) == 3
+
+
+@pytest.mark.parametrize("server", [0, 1])
+def test_one_batch_takes_at_most_half_of_the_queue(server):
+    shared = SharedRequestCounts(2)
+    queues = AdmissionQueue(shared), AdmissionQueue(shared)
+    enqueue_batch(queues[0], "batch", LIMITS.max_waiting, LIMITS)
+    shared.set_process_index(server)
+    enqueue(queues[server], range(LIMITS.max_waiting // 2), LIMITS, 0.0)
+    assert queues[server].check_admission(LIMITS, 0.0) is not None
+
+
+def test_slow_batch_does_not_affect_the_estimated_wait():
+    queue, later = AdmissionQueue(), 10 * MIN_RATE_WINDOW_S
+    queue.dequeue_rate.set_serving(True, 0.0)
+    enqueue_batch(queue, "batch", 1000, SHORT_TIMEOUT)
+    queue.on_first_token("batch0", 1.0)
+    enqueue(queue, range(100), SHORT_TIMEOUT, later)
+    assert queue.check_admission(SHORT_TIMEOUT, later + MIN_RATE_WINDOW_S) is not None, "the others have stalled too"
