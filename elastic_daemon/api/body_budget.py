@@ -19,7 +19,7 @@ COPIES, BYTES_PER_VALUE = 3, 64
 SMALL_BODY_BYTES = 64 << 10
 """This much of a body is always read, because uvicorn would buffer it anyway. Smaller bodies are not counted."""
 
-MIN_UPLOAD_RATE, MAX_LAG_S = 2 << 20, 1.0
+MIN_UPLOAD_RATE, MAX_LAG_S = 1 << 20, 2.0
 """An upload that falls this far behind this many bytes per second gives up its room when another needs it."""
 
 MAX_PAUSE_S = 60.0
@@ -34,7 +34,7 @@ def fits(cost: int, used: int, budget: int) -> bool:
 class BodyBudget:
     """Pauses the uploads that do not fit.
 
-    One body at a time may overdraw the budget. Paused uploads therefore cannot deadlock, and any single body fits.
+    One body at a time may grow outside the budget. Paused uploads therefore cannot deadlock, and any single body fits.
     """
 
     def __init__(self) -> None:
@@ -63,7 +63,8 @@ class BodyBudget:
             self._overdrawing = None
 
     def has_room(self, body: Body) -> bool:
-        return body is self._overdrawing or fits(self._bodies.get(body, 0), self.used, BUDGET_BYTES)
+        overdraft = 0 if self._overdrawing is None else self._bodies.get(self._overdrawing, 0)
+        return body is self._overdrawing or fits(self._bodies.get(body, 0), self.used - overdraft, BUDGET_BYTES)
 
     async def wait_for_room(self, body: Body) -> None:
         """Raise TimeoutError after `MAX_PAUSE_S`."""
@@ -78,10 +79,11 @@ class BodyBudget:
 
     def _make_room(self) -> None:
         """Poll while uploads are paused, because a client that stalls causes no event."""
-        now = time.monotonic()
-        for body in [body for body in self._bodies if body.is_processed()]:
-            self.release(body)
-        slow = sorted((body for body in self._bodies if body.is_slow(now)), key=self._bodies.__getitem__)
+        for body in tuple(self._bodies):
+            body.count_poll()
+            if body.is_processed():
+                self.release(body)
+        slow = sorted((body for body in self._bodies if body.is_slow), key=self._bodies.__getitem__)
         # The newest goes first, or it would wait for each upload of a stalled burst to be found slow.
         for body in sorted(self._paused, key=lambda body: -body.opened_at):
             if self._paused[body].done():
@@ -89,12 +91,10 @@ class BodyBudget:
             while slow and self._overdrawing is not None and not self.has_room(body):
                 self.release(victim := slow.pop())
                 victim.interrupt()
-            if self._overdrawing is None and not self.has_room(body):
-                self._overdrawing = body
+            self._overdrawing = self._overdrawing or body
             if self.has_room(body):
                 self._paused[body].set_result(None)
-        is_waited_for = not all(resumed.done() for resumed in self._paused.values())
-        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._make_room) if is_waited_for else None
+        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._make_room) if self._paused else None
 
 
 class Body:
@@ -107,7 +107,7 @@ class Body:
         self.is_processed: Callable[[], bool] = lambda: False
         self._budget, self._receive = budget, receive
         self._lag_s = 0.0
-        self._receiving: tuple[float, asyncio.Timeout] | None = None
+        self._receiving: asyncio.Timeout | None = None
 
     @property
     def is_counted(self) -> bool:
@@ -140,17 +140,14 @@ class Body:
                 await self._budget.wait_for_room(self)
         except TimeoutError:
             raise _over_budget(f"this one found no room for {MAX_PAUSE_S:g} s") from None
-        started_at = time.monotonic()
         try:
-            async with asyncio.timeout(None) as timeout:
-                self._receiving = started_at, timeout
+            async with asyncio.timeout(None) as self._receiving:
                 more = await self._read_chunk()
         except TimeoutError:
             raise _over_budget(f"this one arrived at less than {MIN_UPLOAD_RATE >> 20} MiB/s") from None
         finally:
             self._receiving = None
-        lag_s = self._lag_s + time.monotonic() - started_at - len(self.chunks[-1]) / MIN_UPLOAD_RATE
-        self._lag_s = min(max(lag_s, 0.0), MAX_LAG_S)
+        self._lag_s = max(self._lag_s - len(self.chunks[-1]) / MIN_UPLOAD_RATE, 0.0)
         return more
 
     async def _read_chunk(self) -> bool:
@@ -174,13 +171,18 @@ class Body:
     def release(self) -> None:
         self._budget.release(self)
 
-    def is_slow(self, now: float) -> bool:
-        """Only the time spent waiting for the client counts."""
-        return self._receiving is not None and self._lag_s + now - self._receiving[0] > MAX_LAG_S
+    def count_poll(self) -> None:
+        """The wait for the client is counted in polls, so that a stall of this process does not count against it."""
+        if self._receiving is not None:
+            self._lag_s += POLL_INTERVAL_S
+
+    @property
+    def is_slow(self) -> bool:
+        return self._receiving is not None and self._lag_s > MAX_LAG_S
 
     def interrupt(self) -> None:
-        if self._receiving is not None and not self._receiving[1].expired():
-            self._receiving[1].reschedule(0.0)
+        if self._receiving is not None and not self._receiving.expired():
+            self._receiving.reschedule(0.0)
 
 
 def _over_budget(detail: str) -> RejectedError:

@@ -88,9 +88,9 @@ async def test_stalled_upload_gives_way_only_when_its_room_is_needed(budget, mon
     stalled = Upload(budget, 2 * BUDGET_CHUNKS, complete=False)
     await until(lambda: budget.used == 2 * BUDGET_CHUNKS * CHUNK_COST)
     monkeypatch.setattr(body_budget, "MAX_LAG_S", 0.0)
-    assert await finish(Upload(budget, 1)) == [1]
-    assert not stalled.task.done()
     assert await finish(Upload(budget, 10)) == [10]
+    assert not stalled.task.done()
+    assert await finish(Upload(budget, 20)) == [20]
     with pytest.raises(RejectedError) as error:
         await finish(stalled)
     response = error.value.response
@@ -104,10 +104,22 @@ async def test_body_counts_until_it_is_processed(budget, monkeypatch):
     await until(lambda: first.is_read)
     with monkeypatch.context() as patch, pytest.raises(RejectedError):
         patch.setattr(body_budget, "MAX_PAUSE_S", 0.01)
-        await finish(Upload(budget, 10))
-    second = Upload(budget, 10)
+        await finish(Upload(budget, 20))
+    second = Upload(budget, 20)
     first.body.is_processed = lambda: True
-    assert await finish(second) == [10]
+    assert await finish(second) == [20]
     assert budget.used == 0
     first.processed.set()
     await finish(first)
+
+
+async def test_complete_upload_does_not_queue_behind_stalled_ones(budget, monkeypatch):
+    stalled = [Upload(budget, 20, complete=False) for _ in range(25)]
+    await until(lambda: any(upload.messages.empty() for upload in stalled))
+    monkeypatch.setattr(body_budget, "MAX_LAG_S", 0.02)
+    assert await finish(Upload(budget, 20)) == [20]
+    assert sum(upload.task.done() for upload in stalled) <= 3
+    for upload in stalled:
+        upload.task.cancel()
+    await asyncio.gather(*(upload.task for upload in stalled), return_exceptions=True)
+    assert budget.used == 0
