@@ -113,13 +113,13 @@ CASES: Mapping[str, Case] = {
     "output-logprobs": Case(lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 500}, 64, CHAT, EITHER),
     "most-echoes": Case(lambda size: _echo(size, 20), 30),
     "most-echoes-streamed": Case(lambda size: _echo(size, 20, stream=True), 30),
-    "most-output-logprobs": Case(lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 100}, 200, CHAT),
+    "most-output-logprobs": Case(lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 100}, 120, CHAT),
     "most-batch-logprobs": Case(
-        lambda size: {**_TOP_LOGPROBS, "messages": [MESSAGES] * size, "max_tokens": 100}, 200, BATCH
+        lambda size: {**_TOP_LOGPROBS, "messages": [MESSAGES] * size, "max_tokens": 100}, 120, BATCH
     ),
     "streamed-logprobs": Case(lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 400, "stream": True}, 64, CHAT),
     "withheld-logprobs": Case(
-        lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 100, "stream": True, "stream_interval": 100}, 200, CHAT
+        lambda size: {**_TOP_LOGPROBS, "n": size, "max_tokens": 100, "stream": True, "stream_interval": 100}, 120, CHAT
     ),
     "long-choices": Case(lambda size: {"n": size, "max_tokens": 100}, 1024),
     # Copies for each prompt and choice.

@@ -11,7 +11,13 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from elastic_daemon.api.error_responses import bad_request
 from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY, find_lone_surrogate
 from elastic_daemon.frontend.requests.admission import count_engine_requests, count_prompts
-from elastic_daemon.frontend.requests.cost import CURRENT_BUDGET, RequestBudget, estimate_all_copies, find_excess_cost
+from elastic_daemon.frontend.requests.cost import (
+    CURRENT_BUDGET,
+    MODEL_LOGPROB_BYTES,
+    RequestBudget,
+    estimate_all_copies,
+    find_excess_cost,
+)
 
 
 class CostGate:
@@ -32,6 +38,8 @@ class CostGate:
         budget = RequestBudget(prompts, choices)
         budget.charge(sum(size for _, size in copies))  # a response can repeat them too
         budget.keeps_streamed_outputs = scope["path"].endswith("/responses")
+        if budget.keeps_streamed_outputs or ("/chat/" in scope["path"] and scope[PARSED_BODY_KEY].get("logprobs")):
+            budget.output_logprob_bytes = MODEL_LOGPROB_BYTES
         CURRENT_BUDGET.set(budget)
 
         def send_response(message: Message) -> Awaitable[None]:

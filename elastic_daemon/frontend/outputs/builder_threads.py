@@ -79,6 +79,7 @@ async def build_stream(
     """Yield the chunks of `make_chunks(outputs)`.
 
     A thread takes each large output, and each that follows a slow one: a tool parser rereads all earlier text.
+    `is_large` also gets the exception that ends the outputs.
     """
     builder = _Builder(make_chunks)
     job: Future[float] | None = None
@@ -99,8 +100,7 @@ async def build_stream(
             try:
                 output = await anext(outputs)
             except Exception as error:  # including the end of the outputs
-                builder.advance(error)
-                continue
+                output = error
             if step_s > TIME_SLICE_S or is_large(output):
                 step_s = await asyncio.wrap_future(job := _submit(builder.advance, output))
             else:

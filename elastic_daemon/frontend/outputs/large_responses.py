@@ -10,6 +10,8 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -19,9 +21,15 @@ from vllm.utils.async_utils import merge_async_iterators
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.outputs.builder_threads import SWITCH_INTERVAL_S, build_stream, run_in_thread
-from elastic_daemon.frontend.outputs.metering import OUTPUT_LOGPROB_BYTES, TOKEN_BYTES
 from elastic_daemon.frontend.outputs.sliced_json import encode_response
-from elastic_daemon.frontend.requests.cost import CHOICE_BYTES, CURRENT_BUDGET, LARGE_OUTPUT_BYTES, RequestBudget
+from elastic_daemon.frontend.requests.cost import (
+    CHOICE_BYTES,
+    CURRENT_BUDGET,
+    LARGE_OUTPUT_BYTES,
+    MODEL_LOGPROB_BYTES,
+    TOKEN_BYTES,
+    RequestBudget,
+)
 
 Method = Callable[..., Any]
 RESPONSES_DUMP_OPTIONS = {"mode": "json", "by_alias": True}
@@ -118,6 +126,8 @@ def _offload_stream(position: int, make_chunks: Method) -> Method:
 
 def _is_large(item: Any) -> bool:
     """`item` is an output, a pair of a prompt's index and its output, or the context of a response."""
+    if isinstance(item, Exception):
+        return (budget := CURRENT_BUDGET.get()) is not None and budget.keeps_streamed_outputs and budget.is_large
     output = item[1] if isinstance(item, tuple) else getattr(item, "last_output", item)
     size = _estimate_logprobs(output.prompt_logprobs)
     for choice in output.outputs:
@@ -126,7 +136,7 @@ def _is_large(item: Any) -> bool:
 
 
 def _estimate_logprobs(positions: Any) -> int:
-    return len(positions) * len(positions[-1] or ()) * OUTPUT_LOGPROB_BYTES if positions else 0
+    return len(positions) * len(positions[-1] or ()) * MODEL_LOGPROB_BYTES if positions else 0
 
 
 def _can_leave_loop(request: Any, context: Any) -> bool:
@@ -154,8 +164,31 @@ def _offload_response_stream(make_events: Method) -> Method:
             return make_events(request, params, source, context, *args, **kwargs)
 
         can_be_slow = params.logprobs is not None or request.tools
-        if can_be_slow and CURRENT_BUDGET.get() is not None and _can_leave_loop(request, context):
-            return build_stream(make, outputs, _is_large)
+        if can_be_slow and (budget := CURRENT_BUDGET.get()) is not None and _can_leave_loop(request, context):
+            return _encode_summaries(budget, build_stream(make, outputs, _is_large))
         return make(outputs)
 
     return offload
+
+
+@dataclass
+class _EncodedEvent:
+    """All that the route uses of an event."""
+
+    type: str
+    text: str
+
+    def model_dump_json(self, **_: Any) -> str:
+        return self.text
+
+
+async def _encode_summaries(budget: RequestBudget, events: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+    """Encode in a thread the events that repeat earlier deltas."""
+
+    def encode(event: Any) -> _EncodedEvent:
+        return _EncodedEvent(event.type, b"".join(encode_response(event, RESPONSES_DUMP_OPTIONS)).decode())
+
+    async with aclosing(events):
+        async for event in events:
+            is_summary = budget.is_large and not event.type.endswith(".delta")
+            yield await run_in_thread(encode, event) if is_summary else event

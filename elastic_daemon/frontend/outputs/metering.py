@@ -18,17 +18,9 @@ from vllm.v1.engine import EngineCoreOutput
 from vllm.v1.engine.logprobs import LogprobsProcessor
 from vllm.v1.engine.output_processor import RequestState
 
-from elastic_daemon.frontend.requests.cost import RequestBudget
+from elastic_daemon.frontend.requests.cost import TOKEN_BYTES, RequestBudget
 
-TOKEN_BYTES = 64
-"""A token in the lists of the rank, the ledger and the detokenizer, and its text."""
-
-LOGPROB_BYTES = 400
-"""A logprob as vLLM's object and as JSON. Only prompts and beam search candidates stay in this form."""
-
-OUTPUT_LOGPROB_BYTES = 1200
-"""The chat and Responses routes also make a pydantic model of each logprob."""
-
+LIST_ITEM_BYTES = 8
 LOGPROBS_PER_SLICE = 1000
 CONTEXT_POSITIONS = 4
 """vLLM decodes a token that is part of a UTF-8 character with this many earlier ones."""
@@ -42,10 +34,10 @@ def count_logprobs(top_k: int | None, vocab_size: int) -> int:
 class OutputMeter:
     """Follows the outputs of all choices of one prompt."""
 
-    def __init__(self, budget: RequestBudget, params: SamplingParams, vocab_size: int) -> None:
-        self.budget = budget
-        logprob_bytes = OUTPUT_LOGPROB_BYTES if params.detokenize else LOGPROB_BYTES
-        self._position_bytes = count_logprobs(params.num_logprobs, vocab_size) * logprob_bytes
+    def __init__(self, budget: RequestBudget, params: SamplingParams, vocab_size: int, beam_end: int | None) -> None:
+        """`beam_end` is the token that completes a beam, if this is a step of a beam search."""
+        self.budget, self._beam_end = budget, beam_end
+        self._position_bytes = count_logprobs(params.num_logprobs, vocab_size) * budget.output_logprob_bytes
         self._is_streamed = params.output_kind == RequestOutputKind.DELTA and not budget.keeps_streamed_outputs
         self._unconverted: list[tuple[LogprobsProcessor, Any]] = []
 
@@ -79,6 +71,11 @@ class OutputMeter:
             async for output in outputs:
                 if output.prompt_logprobs:
                     await self._convert(output.prompt_logprobs)
+                if self._beam_end is not None and any(
+                    self._beam_end in top for top in output.outputs[0].logprobs or ()
+                ):
+                    # The search keeps every completed beam with its own lists. The next step reports any excess.
+                    self.budget.charge(2 * LIST_ITEM_BYTES * len(output.prompt_token_ids or ()))
                 yield output
                 if self._is_streamed and self._position_bytes:
                     self.budget.refund(self._position_bytes * sum(len(one.token_ids) for one in output.outputs))

@@ -10,8 +10,8 @@ from pydantic import BaseModel
 
 VALUES_PER_CALL = 2000
 CHUNK_CHARS = 1 << 18
-NESTING_FIELDS = frozenset({"choices", "output", "content", "logprobs"})
-"""The fields that lead from a response to its long lists."""
+NESTING_FIELDS = frozenset({"response", "item", "part", "choices", "output", "content", "logprobs"})
+"""The fields that lead from a response or event to its long lists."""
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
@@ -30,10 +30,11 @@ def encode_response(response: BaseModel, options: Mapping[str, Any]) -> list[byt
 
 
 def _iter_model(model: BaseModel, options: Mapping[str, Any]) -> Iterator[str]:
-    parts = {name: value for name, value in vars(model).items() if _is_divisible(name, value)}
+    names = (name for name, field in type(model).model_fields.items() if field.serialization_alias in (None, name))
+    parts = {name: value for name in names if _is_divisible(name, value := getattr(model, name, None))}
     shell = model.model_copy(update={name: [] if isinstance(parts[name], list) else None for name in parts})
     yield "{"
-    for index, (name, value) in enumerate(shell.model_dump(**options).items()):
+    for index, (name, value) in enumerate(shell.model_dump(warnings=False, **options).items()):
         yield f"{',' if index else ''}{_encode(name)}:"
         if name not in parts:
             yield _encode(value)

@@ -13,14 +13,14 @@ from vllm.v1.engine.async_llm import AsyncLLM
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
-from elastic_daemon.frontend.outputs.metering import (
-    CURRENT_METER,
+from elastic_daemon.frontend.outputs.metering import CURRENT_METER, OutputMeter, count_logprobs
+from elastic_daemon.frontend.requests.cost import (
+    CHOICE_BYTES,
+    CURRENT_BUDGET,
     LOGPROB_BYTES,
     TOKEN_BYTES,
-    OutputMeter,
-    count_logprobs,
+    wait_for_time_slice,
 )
-from elastic_daemon.frontend.requests.cost import CHOICE_BYTES, CURRENT_BUDGET, wait_for_time_slice
 from elastic_daemon.vllm_compat.resume_request import wants_prompt_logprobs
 
 
@@ -38,7 +38,8 @@ class BudgetedAsyncLLM(AsyncLLM):
         if not budget.is_metered:
             return outputs
         vocab_size = self.model_config.get_vocab_size()
-        meter = OutputMeter(budget, sampling_params, vocab_size)
+        is_beam = budget.choices > sampling_params.n
+        meter = OutputMeter(budget, sampling_params, vocab_size, self.renderer.get_eos_token_id() if is_beam else None)
         size = estimate_prompt_bytes(prompt, sampling_params, budget.choices, vocab_size)
         certain_size = meter.estimate_bytes(budget.choices * _count_certain_tokens(sampling_params))
         if (excess := budget.charge_prompt(size, certain_size)) is not None:

@@ -28,6 +28,13 @@ LARGE_OUTPUT_BYTES = 4 << 20
 CHOICE_BYTES = 4096
 """A choice without its tokens: its state while it runs, and its objects in the response."""
 
+TOKEN_BYTES = 64
+"""A token in the lists of the rank, the ledger and the detokenizer, and its text."""
+
+LOGPROB_BYTES, MODEL_LOGPROB_BYTES = 400, 2048
+"""A logprob as vLLM's object and as JSON. The chat and Responses routes add a pydantic model for an output's,
+which takes about 1 kB and counts double, because it is five objects for the garbage collector."""
+
 INTEGER_BYTES, VALUE_BYTES = 16, 64
 """The estimated size of a JSON integer, and of any other value or key without its characters."""
 
@@ -104,6 +111,7 @@ class RequestBudget:
         """Whether outputs are charged. The context length bounds a single choice without logprobs."""
         self.keeps_streamed_outputs = False
         """Whether the stream's last event repeats all outputs."""
+        self.output_logprob_bytes = LOGPROB_BYTES
         self.response_body: list[bytes] | None = None
         """If set, it replaces the body that the route returns."""
         self._held_bytes = self._certain_bytes = 0

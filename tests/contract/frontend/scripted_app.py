@@ -73,10 +73,16 @@ class ScriptedApp:
         self.app = await make_app(deployment, self.llm)
         return self
 
-    async def post(self, path, content, budgeted=True, is_reading=None):
+    async def post(self, path, content, budgeted=True, is_reading=None, disconnect=None):
         """Return the status and body. Without a budget, vLLM's own code builds the response."""
         inbox, messages = asyncio.Queue(), []
         inbox.put_nowait({"type": "http.request", "body": json.dumps(content).encode()})
+
+        async def receive():
+            if inbox.empty() and disconnect is not None:
+                await disconnect.wait()
+                return {"type": "http.disconnect"}
+            return await inbox.get()
 
         async def send(message):
             messages.append(message)
@@ -85,7 +91,7 @@ class ScriptedApp:
 
         scope = {"type": "http", "method": "POST", "path": path, "query_string": b"", PARSED_BODY_KEY: content}
         scope["headers"] = [(b"content-type", b"application/json")]
-        await asyncio.create_task((CostGate(self.app) if budgeted else self.app)(scope, inbox.get, send))
+        await asyncio.create_task((CostGate(self.app) if budgeted else self.app)(scope, receive, send))
         body = b"".join(message["body"] for message in messages[1:])
         assert int(dict(messages[0]["headers"]).get(b"content-length", len(body))) == len(body)
         return messages[0]["status"], body.decode()

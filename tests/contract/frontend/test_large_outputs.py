@@ -128,7 +128,7 @@ async def test_prompt_logprobs_are_converted_in_slices_outside_the_output_handle
 
 @pytest.fixture
 def small_limit(monkeypatch):
-    """Enough for about 140 tokens with their logprobs."""
+    """Enough for about 80 tokens with their logprobs."""
     monkeypatch.setattr(cost, "MAX_HELD_BYTES", 1 << 20)
 
 
@@ -165,3 +165,18 @@ async def test_stream_holds_only_what_its_client_has_not_read(app, small_limit):
     await asyncio.wait_for(app.client.aborted.wait(), 30)
     is_reading.set()
     assert "1 MiB" in (await stalled)[1]
+
+
+async def test_completed_beams_count_with_their_prompt(app, small_limit, monkeypatch):
+    content = {"prompt": PROMPT * 19, "n": 2, "max_tokens": 30, "use_beam_search": True}
+    assert (await app.post(COMPLETIONS, content))[0] == 200
+    monkeypatch.setattr(app.llm.renderer, "get_eos_token_id", lambda: 44)  # always among the top tokens
+    assert (await app.post(COMPLETIONS, content))[0] == 400
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_request_is_aborted_when_its_client_leaves(app, thread_jobs, stream):
+    content = {**CHAT_LOGPROBS, "n": 2, "max_tokens": 2000, "stream": stream}
+    await app.post(CHAT, content, disconnect=app.client.has_work)
+    await asyncio.wait_for(app.client.aborted.wait(), 30)
+    assert not app.client.running and not app.llm.output_processor.request_states
