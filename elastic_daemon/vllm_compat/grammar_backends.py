@@ -17,6 +17,7 @@ from typing import Any
 
 import structlog
 import torch
+import xgrammar
 from vllm.config import VllmConfig
 from vllm.tokenizers import cached_tokenizer_from_config
 from vllm.v1.structured_output.backend_types import StructuredOutputBackend
@@ -38,6 +39,7 @@ AUTO_BACKENDS = ("xgrammar", "guidance", "outlines")
 FORK_UNSAFE_BACKEND = "outlines"
 """Forks cannot share its database, so it is only built for the vocabulary that it caches on the tokenizer."""
 TOKENIZER_CHECK_TIMEOUT_S = 60  # a slower tokenizer is left to the ranks, whose startup has its own timeout
+CPUS_PER_COMPILE_THREAD = 4
 
 TRIAL_STALL_S, RANK_STALL_S = 0.3, 0.5
 """The CPU time for which a grammar may stop a rank's steps. A rank allows more, so that it serves what passed."""
@@ -69,7 +71,13 @@ def preload_grammar_backends(config: VllmConfig) -> None:
 def build_grammar_backend(config: VllmConfig, name: str) -> Any:
     backend_cls = pkgutil.resolve_name(f"vllm.v1.structured_output.{GRAMMAR_BACKENDS[name]}")
     tokenizer = cached_tokenizer_from_config(config.model_config)
-    return backend_cls(config, tokenizer=tokenizer, vocab_size=config.model_config.get_vocab_size())
+    compiler_cls, threads = xgrammar.GrammarCompiler, max(len(os.sched_getaffinity(0)) // CPUS_PER_COMPILE_THREAD, 1)
+
+    def make_compiler(tokenizer_info: Any, max_threads: int, **options: Any) -> Any:
+        return compiler_cls(tokenizer_info, max_threads=min(max_threads, threads), **options)
+
+    with patches.applied("grammar.compile_threads", xgrammar, GrammarCompiler=make_compiler):
+        return backend_cls(config, tokenizer=tokenizer, vocab_size=config.model_config.get_vocab_size())
 
 
 @contextlib.contextmanager

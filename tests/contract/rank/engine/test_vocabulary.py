@@ -3,6 +3,7 @@
 import threading
 
 import pytest
+import xgrammar
 from vllm.engine.arg_utils import EngineArgs
 from vllm.utils.hashing import sha256
 from vllm.v1.core.kv_cache_utils import init_none_hash
@@ -44,6 +45,13 @@ def test_only_the_configured_backend_is_built(config, monkeypatch):
     monkeypatch.setattr(backend_outlines, "get_outlines_vocabulary", read.append)
     config.structured_outputs_config.backend = "xgrammar"
     assert (list(grammar_backends.get_grammar_backends(config)), read) == (["xgrammar"], [])
+
+
+@pytest.mark.parametrize(("cpus", "threads"), [(2, 1), (16, 4), (64, 8)])
+def test_compilation_leaves_most_cpus_to_the_steps(config, monkeypatch, cpus, threads):
+    monkeypatch.setattr(grammar_backends.os, "sched_getaffinity", lambda _: range(cpus))
+    monkeypatch.setattr(xgrammar, "GrammarCompiler", lambda _, **options: options["max_threads"])
+    assert grammar_backends.build_grammar_backend(config, "xgrammar").compiler == threads
 
 
 def test_ranks_reuse_the_preloaded_backends(config):
