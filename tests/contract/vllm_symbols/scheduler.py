@@ -143,6 +143,23 @@ SCHEDULER = (
         ("self", "request", "timestamp", "drop_stale_output"),
     ),
     ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler",
+        "base of FairScheduler, which replaces the queue for a pass and preempts ahead of it",
+        attributes=("deferred_frees", "kv_cache_config", "max_num_active_reqs", "requires_kv_delivery", "waiting"),
+    ),
+    ReliedOn(f"{_SCHED}.request_queue.create_request_queue", "creates the queue of such a pass"),
+    ReliedOn(f"{_SCHED}.request_queue.PriorityRequestQueue", "sorted without its iterator", attributes=("_heap",)),
+    ReliedOn(f"{_SCHED}.scheduler.Scheduler._free_request", "overridden: a request leaves its group"),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._request_remaining_blocks",
+        "the blocks that a waiting request needs",
+        ("self", "request"),
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._inflight_prefill_reserved_blocks",
+        "the blocks that running prefills still need",
+    ),
+    ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._free_request_blocks",
         "overridden: frees a request's blocks, possibly while a step in flight fills them",
         ("self", "request"),

@@ -19,7 +19,7 @@ MAX_WAITING = 4
 OPTIONS = (
     *("--data-parallel-size", "2", "--survive-losses", "0", "--watchdog", "off", "--api-server-count", "2"),
     *("--max-waiting", str(MAX_WAITING), "--scheduling-policy", "priority", "--sse-keep-alive-interval", "1"),
-    *("--enable-request-id-headers", "--enable-scale-out"),
+    *("--enable-request-id-headers", "--enable-scale-out", "--max-num-seqs", "2"),
 )
 MESSAGES = {"model": "tiny-moe", "max_tokens": 4, "messages": [{"role": "user", "content": "add 1 + 2"}]}
 BODIES = {
@@ -82,19 +82,38 @@ def assert_only_generation_is_rejected(cluster, priority):
     assert (rejected.status_code, rejected.headers["x-request-id"], rejected.json()["type"]) == (503, "mine", "error")
 
 
+def test_request_overtakes_a_batch_that_has_every_slot(cluster):
+    batch = {"prompt": "add 1 + 2 =", "n": 4, "max_tokens": 2000, "ignore_eos": True, "stream": True}
+    with httpx.stream("POST", f"{cluster.url}/v1/completions", json=batch, timeout=120) as response:
+        lines, started = response.iter_lines(), set()
+        while len(started) < batch["n"]:
+            if (line := next(lines)).startswith("data: {"):
+                started.add(last_event([line])["choices"][0]["index"])
+        assert post(cluster, "/v1/completions", BODIES["/v1/completions"]).is_success
+        cluster.wait_for(lambda: count_in_flight(cluster) == batch["n"])
+    cluster.wait_for(lambda: count_in_flight(cluster) == 0)
+
+
+def count_in_flight(cluster):
+    gauges = ("vllm:num_requests_running{", "vllm:num_requests_waiting{")
+    lines = httpx.get(f"{cluster.url}/metrics", timeout=120).text.splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(gauges))
+
+
 def test_urgent_requests_displace_queued_ones(cluster):
-    batch = {"prompt": ["add 1 + 2 ="] * 4, "max_tokens": 4}
+    batch = {"prompt": ["add 1 + 2 ="] * 2, "max_tokens": 4}  # a larger one would count as only half of the queue
     with ThreadPoolExecutor() as clients:
         with paused_ranks(cluster), waiting_streams(cluster, 10) as streams:
             assert_only_generation_is_rejected(cluster, 10)
             assert post(cluster, "/v1/completions", batch | {"model": "unknown"}, -1).status_code == 404
             assert all(": keep-alive" in lines for lines in streams.values()), "an invalid request displaces nothing"
-            displacing = clients.submit(post, cluster, "/v1/completions", batch, 5)
+            displacing = [clients.submit(post, cluster, "/v1/completions", batch, 5) for _ in range(2)]
             assert all("error" in last_event(lines) for lines in streams.values())
-            urgent = clients.submit(post, cluster, "/v1/completions", batch, -1)
-            assert (displacing.result().status_code, displacing.result().headers["retry-after"]) == (503, "5")
-        assert len(urgent.result().json()["choices"]) == 4
-    cluster.wait_for(lambda: cluster.control("/totals").json()["requests"]["refused"] == 6)
+            urgent = [clients.submit(post, cluster, "/v1/completions", batch, -1) for _ in range(2)]
+            for displaced in displacing:
+                assert (displaced.result().status_code, displaced.result().headers["retry-after"]) == (503, "5")
+        assert [len(one.result().json()["choices"]) for one in urgent] == [2, 2]
+    cluster.wait_for(lambda: cluster.control("/totals").json()["requests"]["refused"] == 7)
     assert cluster.control("/totals").json()["requests"]["lost"] == 0
 
 
