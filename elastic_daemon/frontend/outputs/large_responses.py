@@ -38,18 +38,21 @@ RESPONSES_DUMP_OPTIONS = {"mode": "json", "by_alias": True}
 def offload_large_responses(state: State) -> None:
     """Patch the route handlers in the `state` of vLLM's application."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    wrap = partial(patches.wrap, "frontend.large_responses")
-    wrap(
+    patches.wrap(
+        "frontend.large_responses",
         state.openai_serving_completion,
         request_output_to_completion_response=_defer_completion,
         _create_completion=_finish_completion,
         completion_stream_generator=partial(_offload_stream, 1),
     )
-    wrap(state.openai_serving_chat, chat_completion_full_generator=_offload_chat)
-    wrap(state.openai_serving_chat_batch, chat_completion_full_generator_batch=_offload_chat)
+    patches.wrap("frontend.large_responses", state.openai_serving_chat, chat_completion_full_generator=_offload_chat)
+    patches.wrap(
+        "frontend.large_responses", state.openai_serving_chat_batch, chat_completion_full_generator_batch=_offload_chat
+    )
     for chat in (state.openai_serving_chat, state.anthropic_serving_messages):
-        wrap(chat, chat_completion_stream_generator=partial(_offload_stream, 0))
-    wrap(
+        patches.wrap("frontend.large_responses", chat, chat_completion_stream_generator=partial(_offload_stream, 0))
+    patches.wrap(
+        "frontend.large_responses",
         state.openai_serving_responses,
         responses_full_generator=_offload_response,
         responses_stream_generator=_offload_response_stream,

@@ -31,6 +31,7 @@ def encode_response(response: BaseModel, options: Mapping[str, Any]) -> list[byt
 
 def _iter_model(model: BaseModel, options: Mapping[str, Any]) -> Iterator[str]:
     names = (name for name, field in type(model).model_fields.items() if field.serialization_alias in (None, name))
+    parts: dict[str, Any]
     parts = {name: value for name in names if _is_divisible(name, value := getattr(model, name, None))}
     shell = model.model_copy(update={name: [] if isinstance(parts[name], list) else None for name in parts})
     yield "{"
