@@ -140,8 +140,8 @@ class _MallocInfo(ctypes.Structure):
 
 def _allocated_bytes() -> int:
     """Return the bytes that malloc has handed out, or 0 before glibc 2.33. Unlike the RSS, this falls on each free."""
-    if (mallinfo := getattr(ctypes.CDLL(None), "mallinfo2", None)) is None:
+    if not hasattr(libc := ctypes.CDLL(None), "mallinfo2"):
         return 0
-    mallinfo.restype = _MallocInfo
+    mallinfo = ctypes.CFUNCTYPE(_MallocInfo)(("mallinfo2", libc))
     _, _, _, _, mapped, _, _, in_arenas, _, _ = mallinfo().counters
     return int(mapped + in_arenas)

@@ -44,6 +44,10 @@ def test_trial_returns_what_validation_changed(state):
     assert '"ab"' in changes["grammar"]
 
 
+def test_trial_measures_the_memory_of_a_matcher(state):
+    assert try_grammar(state, copy.copy(DIGITS)).matcher_bytes > 0
+
+
 def test_trial_uses_the_configured_backend(state, monkeypatch):
     monkeypatch.setattr(state.vllm_config.structured_outputs_config, "backend", "outlines")
     monkeypatch.setattr(grammar_trial, "_backends", {})
