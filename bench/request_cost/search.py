@@ -37,7 +37,10 @@ class Dimension:
         sizes = [
             (limit - at_1000 + growth) * 1000 // growth
             for limit, at_1000, at_2000 in zip(
-                (MAX_BODY_BYTES, limits.values, limits.strings, limits.containers), small, large, strict=True
+                (MAX_BODY_BYTES, limits.values, limits.strings, limits.containers, limits.wide_text_bytes),
+                small,
+                large,
+                strict=True,
             )
             if (growth := at_2000 - at_1000) > 10
         ]
@@ -47,7 +50,7 @@ class Dimension:
 def _measure(body: Any) -> tuple[int, ...]:
     scanner = JsonScanner()
     scanner.feed(json.dumps(body).encode())
-    return scanner.size, scanner.commas + scanner.containers, scanner.quotes // 2, scanner.containers
+    return scanner.size, scanner.values, scanner.quotes // 2, scanner.containers, scanner.wide_text.size
 
 
 def find_dimensions(document: Mapping[str, Any]) -> list[Dimension]:

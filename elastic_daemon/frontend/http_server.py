@@ -6,7 +6,6 @@ It runs in the front-end process, or in each of several API server processes (`a
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import math
 import os
@@ -47,6 +46,7 @@ from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
 from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_request_recorder
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
+from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
 from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.settings.tls import TlsConfig, TlsError
@@ -60,10 +60,6 @@ from elastic_daemon.wire.zygote_messages import ForkFrontend
 
 log = structlog.get_logger(__name__)
 
-GC_THRESHOLDS = (20_000, 3, 2)
-"""With Python's default thresholds, the garbage collector runs in every step of hundreds of streams, finds nothing, and
-takes 5 % of the time."""
-
 CERT_RELOAD_WAIT_S = 0.1
 """How long a reload waits for the certificate, delaying memberships and tokens. After that it loads asynchronously."""
 
@@ -73,7 +69,7 @@ DRAIN_POLL_INTERVAL_S = 0.05
 def tune_runtime() -> None:
     """Tune a process that handles every token. Call this once startup is complete."""
     enable_envs_cache()  # or vLLM reads an environment variable for each token
-    gc.set_threshold(*GC_THRESHOLDS)
+    tune_garbage_collection()
 
 
 def exit_on_output_handler_failure(llm: AsyncLLM) -> None:

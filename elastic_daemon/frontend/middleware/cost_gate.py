@@ -48,7 +48,7 @@ class CostGate:
         try:
             await self._app(scope, receive, send_response)
         finally:
-            budget.response_body = None  # the connection's context can keep the budget
+            budget.close()
 
 
 async def _send_encoded(budget: RequestBudget, message: Message, send: Send) -> None:

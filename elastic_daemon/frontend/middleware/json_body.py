@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ MAX_DEPTH = 128
 MAX_STRINGS = 1 << 18
 MAX_CONTAINERS = 1 << 15
 MAX_VALUES = 1 << 21
+MAX_WIDE_TEXT_BYTES = 16 << 20
+"""For strings that are not all ASCII. One such character can make every character of a string take four bytes."""
 
 LARGE_BODY_BYTES, LARGE_BODY_VALUES = 16 << 10, 512
 """Validating a value against a union of many types can take 0.3 ms, and tokenizing a kilobyte 1 ms."""
@@ -33,6 +36,7 @@ LARGE_BODY_BYTES, LARGE_BODY_VALUES = 16 << 10, 512
 IS_LARGE_BODY: ContextVar[bool] = ContextVar("IS_LARGE_BODY", default=False)
 """Whether the current request exceeds one of those sizes, so that a sandbox must process it."""
 
+_WIDE_ESCAPE = re.compile(rb"\\u0?[1-9a-fA-F]")  # some encoders escape ASCII characters of base64
 _BRACKETS = b"[]{}"
 _NON_BRACKETS = bytes(set(range(256)) - set(_BRACKETS))
 _DEPTH_DELTA: Final[Mapping[int, int]] = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
@@ -46,11 +50,40 @@ class JsonLimits:
     strings: int = MAX_STRINGS
     containers: int = MAX_CONTAINERS
     depth: int = MAX_DEPTH
+    wide_text_bytes: int = MAX_WIDE_TEXT_BYTES
 
     @classmethod
     def for_model_len(cls, max_model_len: int) -> JsonLimits:
-        """A prompt of token ids that fits the context cannot be split into several requests."""
-        return cls(values=max(MAX_VALUES, 2 * max_model_len))
+        """A prompt that fits the context cannot be split into several requests."""
+        return cls(
+            values=max(MAX_VALUES, 2 * max_model_len), wide_text_bytes=max(MAX_WIDE_TEXT_BYTES, 16 * max_model_len)
+        )
+
+
+class _WideTextCounter:
+    """Counts at least the bytes of the strings that have a wide character, and at most those of their chunks."""
+
+    def __init__(self) -> None:
+        self._closed_bytes = self._open_bytes = 0
+        self._is_open_wide, self._tail = False, b""
+
+    @property
+    def size(self) -> int:
+        return self._closed_bytes + self._is_open_wide * self._open_bytes
+
+    def feed(self, chunk: bytes, parts: list[bytes]) -> None:
+        """`parts` are those of `chunk` between its quotes."""
+        self._open_bytes += len(parts[0])
+        self._is_open_wide |= _has_wide_character(self._tail + parts[0][:3]) or _has_wide_character(parts[0])
+        if len(parts) > 1:
+            inner_bytes = len(chunk) - len(parts[0]) - len(parts[-1])
+            self._closed_bytes = self.size + inner_bytes * _has_wide_character(chunk)
+            self._open_bytes, self._is_open_wide = len(parts[-1]), _has_wide_character(parts[-1])
+        self._tail = (self._tail + chunk[-3:])[-3:]
+
+
+def _has_wide_character(text: bytes) -> bool:
+    return not text.isascii() or (b"\\" in text and _WIDE_ESCAPE.search(text) is not None)
 
 
 class JsonScanner:
@@ -59,6 +92,7 @@ class JsonScanner:
     def __init__(self) -> None:
         self.size = self.commas = self.quotes = self.containers = self.depth = self.max_depth = 0
         self._in_string = self._escaped = False
+        self.wide_text = _WideTextCounter()
         self._prefix: bytes | None = b""  # buffered until the encoding can be detected
         self._decoder: codecs.IncrementalDecoder | None = None
 
@@ -78,6 +112,7 @@ class JsonScanner:
         if b"\\" in chunk or self._escaped:
             chunk = self._strip_escapes(chunk)
         parts = chunk.split(b'"')
+        self.wide_text.feed(chunk, parts)
         outside = parts[1::2] if self._in_string else parts[0::2]
         self._in_string ^= len(parts) % 2 == 0
         self.quotes += len(parts) - 1
@@ -87,7 +122,7 @@ class JsonScanner:
 
     def _strip_escapes(self, chunk: bytes) -> bytes:
         """Remove escaped quotes. A trailing backslash escapes the first byte of the next chunk."""
-        if self._escaped:
+        if self._escaped and not chunk.startswith(b"u"):
             chunk = chunk[1:]
         self._escaped = (len(chunk) - len(chunk.rstrip(b"\\"))) % 2 == 1
         return chunk.replace(b"\\\\", b"").replace(b'\\"', b"")
@@ -112,6 +147,8 @@ class JsonScanner:
             return f"lists and objects are nested more than {limits.depth} deep"
         if self.containers > limits.containers:
             return f"it has more than {limits.containers} lists and objects"
+        if self.wide_text.size > limits.wide_text_bytes:
+            return f"its strings with non-ASCII text exceed {limits.wide_text_bytes} bytes"
         if strings > limits.strings:
             return f"it has more than {limits.strings} strings, including keys"
         return f"it has more than {limits.values} values" if values > limits.values else None

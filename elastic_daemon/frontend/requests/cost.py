@@ -8,6 +8,7 @@ instead: a request yields the event loop after each time slice.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
@@ -15,15 +16,20 @@ from typing import Any
 
 import msgspec
 
+from elastic_daemon.frontend.outputs.garbage_collection import postpone_full_collections
+
 MAX_REQUEST_ID_CHARS = 1024
 """The id is also repeated for each token: in the rank's output, and in the streamed chunk."""
 
 MAX_BODY_COPY_BYTES = 128 << 20
 MAX_HELD_BYTES = 512 << 20
-"""For processed prompts and outputs. It also bounds the garbage collector's pauses, which grow with the objects."""
+"""For processed prompts and outputs."""
 
 LARGE_OUTPUT_BYTES = 4 << 20
 """Building a response or chunk of this size takes about one time slice."""
+
+MANY_OBJECTS_BYTES = 64 << 20
+"""From this size, a request postpones full garbage collections."""
 
 CHOICE_BYTES = 4096
 """A choice without its tokens: its state while it runs, and its objects in the response."""
@@ -38,16 +44,19 @@ which takes about 1 kB and counts double, because it is five objects for the gar
 INTEGER_BYTES, VALUE_BYTES = 16, 64
 """The estimated size of a JSON integer, and of any other value or key without its characters."""
 
+PARAMETER_FACTOR = 3
+"""A value outside the prompt counts this many times: each copy is also validated, and decoded by a rank."""
+
 TIME_SLICE_S = 0.02
 """Short, because another client's request needs about 20 iterations of the event loop to get its first token."""
 
 
-def estimate_bytes(value: Any) -> int:
-    """Estimate the memory of one copy of a JSON value."""
+def estimate_bytes(value: Any, factor: int = 1) -> int:
+    """Estimate the memory of one copy of a JSON value. `factor` applies to all but its characters."""
     size, level = 0, [value]
     while level:
         others = [item for item in level if type(item) is not int]
-        size += INTEGER_BYTES * (len(level) - len(others)) + VALUE_BYTES * len(others)
+        size += factor * (INTEGER_BYTES * (len(level) - len(others)) + VALUE_BYTES * len(others))
         level = []
         for item in others:
             if type(item) is str:
@@ -64,8 +73,8 @@ def estimate_copies(content: Mapping[str, Any], prompts: int, choices: int) -> d
     """Estimate the bytes of each field's additional copies: prompts are copied per choice, all else per prompt too."""
     prompt_fields = ("messages",) if "messages" in content else ("prompt", "prompt_embeds")
     copies = {name: (choices if name in prompt_fields else prompts * choices) - 1 for name in content}
-    sizes = {name: len(name) + estimate_bytes(content[name]) for name, count in copies.items() if count}
-    return {name: size * copies[name] for name, size in sizes.items()}
+    factors = {name: 1 if name in prompt_fields else PARAMETER_FACTOR for name, count in copies.items() if count}
+    return {name: (len(name) + estimate_bytes(content[name], factors[name])) * copies[name] for name in factors}
 
 
 def estimate_all_copies(
@@ -115,6 +124,7 @@ class RequestBudget:
         self.response_body: list[bytes] | None = None
         """If set, it replaces the body that the route returns."""
         self._held_bytes = self._certain_bytes = 0
+        self._postponement: contextlib.ExitStack | None = None
         self._slice_end: float | None = None
         self._next_slice = asyncio.Event()
 
@@ -136,7 +146,16 @@ class RequestBudget:
     def charge(self, size: int) -> str | None:
         """Count memory that the request now holds. Describe any excess."""
         self._held_bytes += size
+        if self._held_bytes > MANY_OBJECTS_BYTES and self._postponement is None:
+            self._postponement = contextlib.ExitStack()
+            self._postponement.enter_context(postpone_full_collections())
         return _find_excess_memory(self._held_bytes)
+
+    def close(self) -> None:
+        self.response_body = None  # the connection's context can keep the budget
+        if self._postponement is not None:
+            self._postponement.close()
+        self._postponement = contextlib.ExitStack()  # a background response may still be charged
 
     def refund(self, size: int) -> None:
         self._held_bytes -= size

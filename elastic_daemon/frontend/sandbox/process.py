@@ -57,9 +57,11 @@ def _run_job(stream: BinaryIO, state: Any, runner: asyncio.Runner) -> Outcome:
     try:
         result = job.function(state, *job.args)
         return Outcome(runner.run(result) if inspect.iscoroutine(result) else result)
-    except Exception as error:
+    except BaseException as error:
         if _is_out_of_memory(error):
             raise MemoryError from error
+        if not isinstance(error, Exception):  # a panic in Rust
+            return Outcome(error=ValueError(str(error)))
         error.add_note("In the sandbox:\n" + "".join(traceback.format_tb(error.__traceback__)))
         return Outcome(error=error)
 

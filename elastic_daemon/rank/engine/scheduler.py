@@ -43,7 +43,6 @@ from elastic_daemon.rank.engine.prefill_budget import (
 from elastic_daemon.rank.engine.structured_output import (
     GrammarBackendSelector,
     fast_forward_grammar,
-    get_grammar_backends,
     tolerate_thread_exhaustion,
 )
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
@@ -51,6 +50,7 @@ from elastic_daemon.rank.integrity.logits_guard import get_non_finite_req_ids
 from elastic_daemon.rank.integrity.tainted_blocks import TaintedBlocks
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.devices import is_accelerator
+from elastic_daemon.vllm_compat.grammar_backends import get_grammar_backends
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.resume_request import (

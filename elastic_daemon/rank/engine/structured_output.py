@@ -20,7 +20,6 @@ from vllm.v1.structured_output.request import StructuredOutputRequest
 
 from elastic_daemon import patches
 from elastic_daemon.rank.engine.grammar_isolation import BudgetedGrammar
-from elastic_daemon.vllm_compat.grammar_backends import get_grammar_backends as get_grammar_backends  # noqa: PLC0414
 from watchdog.system.threads import CallerRunsExecutor
 
 log = structlog.get_logger(__name__)

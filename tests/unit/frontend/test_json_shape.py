@@ -94,3 +94,12 @@ def test_token_ids_of_a_long_context_fit():
     scanner = scan(b"[" + b"1," * (3 << 20) + b"1]", 1 << 16)
     assert scanner.find_violation(JsonLimits.for_model_len(1 << 17)) is not None
     assert scanner.find_violation(JsonLimits.for_model_len(1 << 22)) is None
+
+
+@pytest.mark.parametrize("chunk_size", [1, 7, 1000])
+@pytest.mark.parametrize("escaped", [True, False])
+def test_only_strings_with_a_wide_character_count_as_wide_text(chunk_size, escaped):
+    content = {"early": "\U0001f600" + "a" * 5000, "image": "b" * 50_000 + "\x01", "late": "a" * 5000 + "\u4e2d"}
+    scanner = scan(json.dumps(content, ensure_ascii=escaped).encode(), chunk_size)
+    assert scanner.find_violation(JsonLimits(wide_text_bytes=10_000)) is not None
+    assert scanner.find_violation(JsonLimits(wide_text_bytes=13_000)) is None

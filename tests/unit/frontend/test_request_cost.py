@@ -1,6 +1,8 @@
 """Whatever vLLM copies per prompt or choice counts against one limit, and many copies do not block the event loop."""
 
 import asyncio
+import contextlib
+import gc
 from unittest.mock import Mock
 
 import httpx
@@ -134,8 +136,8 @@ def test_estimate_grows_with_every_kind_of_value():
 
 
 def test_processed_prompts_add_up():
-    budget = RequestBudget(prompts=3, choices=1)
-    assert [budget.charge_prompt(MAX_HELD_BYTES // 2) is None for _ in range(3)] == [True, True, False]
+    with contextlib.closing(RequestBudget(prompts=3, choices=1)) as budget:
+        assert [budget.charge_prompt(MAX_HELD_BYTES // 2) is None for _ in range(3)] == [True, True, False]
 
 
 def test_certain_outputs_are_refused_early_but_charged_once():
@@ -184,3 +186,16 @@ async def test_slow_step_is_followed_by_a_pause(monkeypatch):
     assert seconds == pytest.approx(3) and not waiting.done()
     resume()
     await waiting
+
+
+def test_full_collections_wait_until_the_last_large_request_ends():
+    original, budgets = gc.get_threshold(), [RequestBudget(2, 1), RequestBudget(2, 1)]
+    for budget in budgets:
+        budget.charge(MAX_HELD_BYTES)
+    thresholds = []
+    for budget in budgets:
+        budget.close()
+        budget.charge(1)
+        thresholds.append(gc.get_threshold()[2])
+    gc.set_threshold(*original)
+    assert thresholds[0] > thresholds[1]
