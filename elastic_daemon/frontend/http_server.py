@@ -45,6 +45,7 @@ from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, Servi
 from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
 from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_request_recorder
+from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
 from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering
@@ -195,6 +196,7 @@ class ApiServer:
             app = OrcaLoadHeader(app, lambda: self._client.load)
         app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "", get_request_recorder())
         app = self._add_tracing(app, openai_app)
+        app = KeyIsolation(app, lambda: bool(self._auth.rules.keys))
         self._proxy = ControlProxy(app, self._fork_request.http_socket, self._render_metrics, self._serving_status)
         await self._proxy.connect()
         self._auth = AuthMiddleware(self._proxy, _access_rules(settings))

@@ -7,8 +7,10 @@ each request carries its own data, and only the API servers cache it.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from importlib.util import find_spec
+from typing import Any
 
 from transformers import PretrainedConfig
 from vllm.config import VllmConfig
@@ -82,6 +84,15 @@ def processor_only_mm_cache() -> AbstractContextManager[None]:
     return patches.applied(
         "frontend.processor_only_cache", renderers, processor_cache_from_config=processor_only_cache_from_config
     )
+
+
+def ignore_media_uuids() -> None:
+    """Identify media by content. vLLM trusts a client's `uuid`, so a reused one would select another client's image."""
+
+    def without_uuids(process: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda renderer, data, items, _uuids, request_id: process(renderer, data, items, {}, request_id)
+
+    patches.wrap("frontend.ignored_uuids", renderers.BaseRenderer, _process_mm_uuids=without_uuids)
 
 
 def disable_mm_processor_cache(config: VllmConfig) -> None:

@@ -16,6 +16,7 @@ from vllm.utils import random_uuid
 from vllm.v1.engine import EngineCoreRequest
 
 from elastic_daemon import patches
+from elastic_daemon.frontend.middleware.key_isolation import get_cache_salt
 from elastic_daemon.vllm_compat.tensor_checks import find_invalid_value
 
 MAX_ALLOWED_TOKEN_IDS, MAX_LOGIT_BIAS_TOKENS, MAX_STOP_TOKEN_IDS = 1024, 1024, 128
@@ -78,6 +79,7 @@ def install_request_checks(processor: Any, checks: Sequence[Callable[[SamplingPa
             for check in checks:
                 check(request.sampling_params)
         validate_encodable(request)
+        request.cache_salt = get_cache_salt(request.cache_salt)
         original(request)
         if request.request_id == request.external_req_id:
             # VLLM_DISABLE_REQUEST_ID_RANDOMIZATION is set, but clients reuse ids and all API servers share one ledger.

@@ -27,6 +27,7 @@ from vllm.entrypoints.serve.engine.protocol import ErrorResponse
 from vllm.sampling_params import StructuredOutputsParams
 
 from elastic_daemon import patches
+from elastic_daemon.frontend.media_urls import restrict_media_urls
 from elastic_daemon.frontend.middleware.json_body import IS_LARGE_BODY, parse_json
 from elastic_daemon.frontend.requests.validation import validate_params_cost
 from elastic_daemon.frontend.sandbox.grammars import (
@@ -67,6 +68,8 @@ def start_sandboxes(
 ) -> SandboxPool:
     """Call this before any thread starts. The sandboxes close the `inherited` sockets."""
     defer_structural_tag_validation()
+    restrict_media_urls(deployment.config.model_config.allowed_media_domains or ())
+    multimodal.ignore_media_uuids()
     mm_config = deployment.config.model_config.multimodal_config
     cache_gib = mm_config.mm_processor_cache_gb / MAX_SANDBOXES if mm_config is not None else 0
     zygote = start_zygote(partial(_make_state, deployment, cache_gib), int(cache_gib * 2**30), inherited)

@@ -77,6 +77,14 @@ async def stream_chat(client, messages, trigger):
     return output
 
 
+def answer(cluster, parts):
+    async def generate():
+        async with httpx.AsyncClient(base_url=cluster.url, timeout=200, verify=False) as client:
+            return await stream_chat(client, [{"role": "user", "content": parts}], Trigger(None, 1))
+
+    return asyncio.run(generate())
+
+
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
     return functools.cache(lambda family: Model(family, tmp_path_factory.mktemp(family)))
@@ -142,16 +150,26 @@ def test_cached_images_reach_a_single_rank_that_restarts(models, socket_dir):
 
 @pytest.mark.ci
 def test_batch_invariant_audio_encoding_ignores_other_inputs(models, socket_dir):
-    """The second time, the long clip is cached and the short one has a new `uuid`, so it is encoded alone."""
-
-    async def generate(uuid):
-        messages = [{"role": "user", "content": [audio_part(220, 2.5), audio_part(900, 0.7) | {"uuid": uuid}]}]
-        async with httpx.AsyncClient(base_url=run.url, timeout=200, verify=False) as client:
-            return await stream_chat(client, messages, Trigger(None, 1))
-
+    """In the second daemon, the long clip is already cached, so the short one is encoded alone."""
+    clips = [audio_part(220, 2.5), audio_part(900, 0.7)]
     flags = (*models("qwen3_omni").flags, "-dp", "1", "--survive-losses", "0", "--mm-processor-cache-gb", "0")
-    with Cluster(socket_dir / "run", *flags, env={"VLLM_BATCH_INVARIANT": "1"}) as run:
-        assert asyncio.run(generate("among others")) == asyncio.run(generate("alone"))
+    with Cluster(socket_dir / "a", *flags, env={"VLLM_BATCH_INVARIANT": "1"}) as run:
+        together = answer(run, clips)
+    with Cluster(socket_dir / "b", *flags, env={"VLLM_BATCH_INVARIANT": "1"}) as run:
+        answer(run, clips[:1])
+        assert answer(run, clips) == together
+
+
+@pytest.mark.ci
+def test_reused_uuid_does_not_select_another_image(models, socket_dir):
+    first, second = image_part(1, 40, 40), image_part(2, 40, 40)
+    with Cluster(socket_dir / "run", *models("llama4").flags, "-dp", "1", "--survive-losses", "0") as run:
+        reused = [answer(run, [image | {"uuid": "image-1"}]) for image in (first, second)]
+        assert reused[0] != reused[1]
+        assert [token for token, _ in reused[1]] == [token for token, _ in answer(run, [second])]
+        url = {"type": "image_url", "image_url": {"url": f"{run.url}/livez"}}
+        refused = httpx.post(f"{run.url}/v1/chat/completions", json={"messages": [{"role": "user", "content": [url]}]})
+        assert refused.is_client_error and "--allowed-media-domains" in refused.text
 
 
 @pytest.mark.ci

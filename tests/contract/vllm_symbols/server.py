@@ -23,6 +23,11 @@ SERVER = (
         "the renderer of the sandboxes",
         ("vllm_config", "state", "args"),
     ),
+    ReliedOn(
+        "vllm.renderers.base.BaseRenderer._process_mm_uuids",
+        "wrapped: gets no uuids",
+        ("self", "mm_data", "mm_data_items", "mm_uuid_items", "mm_req_id"),
+    ),
     ReliedOn("vllm.renderers.params.TokenizeParams._text_len_check", "wrapped", ("self", "tokenizer", "text")),
     ReliedOn(f"{_SERVE}.launchers.utils.server_utils.lifespan", "vLLM's own start and stop", ("app",)),
     ReliedOn(f"{_SERVE}.generate.api_router.register_generate_api_routers", "served routes", ("app",)),

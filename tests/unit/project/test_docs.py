@@ -78,7 +78,7 @@ VLLM_FLAGS_IN_PROSE = {
     "--attention-backend", "--attention-config", "--aux-output-config", "--code-revision", "--compilation-config",
     "--cpu-offload-gb", "--cudagraph-metrics", "--data-parallel-address", "--data-parallel-rpc-port",
     "--data-parallel-size-local", "--data-parallel-start-rank", "--disable-hybrid-kv-cache-manager",
-    "--prefix-caching-hash-algo",
+    "--prefix-caching-hash-algo", "--allowed-media-domains", "--long-prefill-token-threshold",
     "--disable-log-stats", "--dp-sync-interval", "--ec-events-config", "--enable-eplb", "--enable-expert-parallel",
     "--enable-log-requests", "--enable-lora", "--enable-server-load-tracking", "--enforce-eager", "--engram-config",
     "--generation-config", "--gpu-memory-utilization", "--headless", "--hf-token", "--jit-monitor-verbose",
