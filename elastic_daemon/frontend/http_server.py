@@ -215,6 +215,7 @@ class ApiServer:
                 timeout_keep_alive=get_keep_alive_s(),
                 http=BoundedHttpProtocol,
                 ws="none",
+                proxy_headers=False,  # admin routes depend on the real peer
                 **(tls.uvicorn_options if tls is not None else {}),
             )
         )

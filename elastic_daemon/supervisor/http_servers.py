@@ -114,6 +114,7 @@ class HttpServers:
             timeout_keep_alive=keep_alive_s,
             http=BoundedHttpProtocol,
             ws="none",
+            proxy_headers=False,  # admin routes depend on the real peer
             **(tls.uvicorn_options if tls is not None else {}),
         )
         server = EmbeddedServer(config)
