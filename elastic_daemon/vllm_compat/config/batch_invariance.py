@@ -8,9 +8,9 @@ from vllm.config import VllmConfig
 from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.vllm_compat import amx
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.feature_checks import disable_default
 
 log = structlog.get_logger(__name__)
 
@@ -34,19 +34,10 @@ def configure_batch_invariance(config: VllmConfig, device: str) -> None:
     if mm_config is not None and mm_config.mm_encoder_attn_dtype and not mm_config.mm_encoder_fp8_scale_path:
         reason = "each rank derives its encoder's FP8 scales from earlier images; set --mm-encoder-fp8-scale-path"
         log.warning("tokens_may_differ", reason=reason)
-    if getattr(config.model_config.hf_text_config, "kv_source_layer_ids", ()):
-        reason = f"some layers would see only the end of a replayed request, which breaks {BATCH_INVARIANT_ENV}"
-        _disable_option(config.cache_config, "swa_bounded_replay", reason)
     _select_attention_backend(config)
     config.compilation_config.inductor_compile_config.update(DETERMINISTIC_INDUCTOR_CONFIG)
     reason = f"each rank would select kernels by timing, which breaks {BATCH_INVARIANT_ENV}"
-    _disable_option(config.kernel_config, "enable_flashinfer_autotune", reason)
-
-
-def _disable_option(section: object, option: str, reason: str) -> None:
-    if getattr(section, option):
-        setattr(section, option, False)
-        log.info("flag_replaced", flag=to_flag(option), instead=to_flag(f"no_{option}"), reason=reason)
+    disable_default(config.kernel_config, "enable_flashinfer_autotune", reason)
 
 
 def flash_attention_variance_cause(head_size: int, window: int | None, cache_dtype: str) -> str:

@@ -161,6 +161,7 @@ def build_deployment(
     _check_model_type(args, config)
     feature_checks.check_supported_features(config, single_process=single_process)
     feature_checks.keep_hybrid_kv_cache_for_conv(config)
+    feature_checks.replay_whole_context(config)
     untested_format = _check_quantization(config, device, experimental=experimental)
     speculative.check_speculative_config(config, max_ranks, experimental=experimental)
     defaults.fit_batch_to_max_model_len(config)

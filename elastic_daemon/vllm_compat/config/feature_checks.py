@@ -18,6 +18,7 @@ from vllm.platforms import current_platform
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.vllm_compat.flag_warnings import warn_ignored, warn_replaced
 
 log = structlog.get_logger(__name__)
@@ -199,6 +200,23 @@ def keep_hybrid_kv_cache_for_conv(config: VllmConfig) -> None:
         scheduler.disable_hybrid_kv_cache_manager = False
         reason = "requests that share a prefix in one step could otherwise read unwritten convolution inputs"
         warn_replaced("--disable-hybrid-kv-cache-manager", "--no-disable-hybrid-kv-cache-manager", reason)
+
+
+def replay_whole_context(config: VllmConfig) -> None:
+    """Make a prefill compute what decoding did, in models whose last layers share the KV of earlier ones.
+
+    Even a single rank resumes requests, after its restart.
+    """
+    if getattr(config.model_config.hf_text_config, "kv_source_layer_ids", ()):
+        reason = "some layers would see only the end of a resumed request"
+        disable_default(config.cache_config, "swa_bounded_replay", reason)
+
+
+def disable_default(section: object, option: str, reason: str) -> None:
+    """Turn off an option that vLLM turns on by itself, which therefore deserves no warning."""
+    if getattr(section, option):
+        setattr(section, option, False)
+        log.info("flag_replaced", flag=to_flag(option), instead=to_flag(f"no_{option}"), reason=reason)
 
 
 def _reject_stateful_transformers_backend(model: ModelConfig) -> None:

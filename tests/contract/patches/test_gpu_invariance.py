@@ -89,9 +89,7 @@ def test_mla_backend_without_that_path_is_logged_once():
     assert prefills(CPUMLABackend) == 1
 
 
-def configured(
-    head=128, window=None, cache="auto", latent=False, backend=None, mm_config=None, sources=(), replay=True
-):
+def configured(head=128, window=None, cache="auto", latent=False, backend=None, mm_config=None):
     """Return a GPU config and the log of configuring it."""
     config = SimpleNamespace(
         model_config=SimpleNamespace(
@@ -99,23 +97,15 @@ def configured(
             get_head_size=lambda: head,
             get_sliding_window=lambda: window,
             multimodal_config=mm_config,
-            hf_text_config=SimpleNamespace(kv_source_layer_ids=sources),
         ),
         attention_config=AttentionConfig(backend=backend),
-        cache_config=SimpleNamespace(cache_dtype=cache, swa_bounded_replay=replay),
+        cache_config=SimpleNamespace(cache_dtype=cache),
         kernel_config=SimpleNamespace(enable_flashinfer_autotune=True),
         compilation_config=CompilationConfig(inductor_compile_config={"benchmark_combo_kernel": True, "debug": True}),
     )
     with capture_logs() as logs:
         batch_invariance.configure_batch_invariance(config, "cuda")
     return config, logs
-
-
-@pytest.mark.parametrize(("sources", "replay", "named"), [((), True, 0), ([2, 8], True, 1), ([2, 8], False, 0)])
-def test_bounded_replay_is_disabled(sources, replay, named):
-    config, logs = configured(sources=sources, replay=replay)
-    assert config.cache_config.swa_bounded_replay is (replay and not sources)
-    assert sum(line.get("instead") == "--no-swa-bounded-replay" for line in logs) == named
 
 
 def test_timing_based_kernel_selection_is_disabled():

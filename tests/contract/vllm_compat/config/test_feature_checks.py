@@ -160,3 +160,11 @@ def test_watermark_key_file_is_compared_by_content(tmp_path):
     first = required(key_file=str(file))
     file.write_text("8\n")
     assert first != required(key_file=str(file)) == required(key=8)
+
+
+@pytest.mark.parametrize("kv_sources", [[], [0]])
+def test_model_with_shared_kv_layers_replays_its_whole_context(tmp_path, kv_sources):
+    model = shutil.copytree(BUNDLED_MODEL, tmp_path / "model")
+    config = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(config | {"kv_source_layer_ids": kv_sources}))
+    assert configured(model=model, ranks=1).cache_config.swa_bounded_replay is (not kv_sources)
