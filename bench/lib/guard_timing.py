@@ -31,6 +31,13 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 SECONDS = 20.0  # per workload
 
 
+class _NoGuard:
+    def begin_step(self) -> None: ...
+
+    def end_step(self, output: object, _num_draft_tokens: object) -> object:
+        return output
+
+
 class _SingleRank:
     """An engine without peers or a front end, whose steps are as short as they can be."""
 
@@ -44,7 +51,7 @@ class _SingleRank:
     def _time_step(self, checked: bool) -> float:
         with contextlib.ExitStack() as stack:
             stack.enter_context(
-                override_attrs(self._runner, logits_guard=self._runner.logits_guard if checked else None)
+                override_attrs(self._runner, logits_guard=self._runner.logits_guard if checked else _NoGuard())
             )
             for module in self._hooked:
                 stack.enter_context(override_attrs(module, _forward_hooks=module._forward_hooks if checked else {}))

@@ -160,7 +160,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: requests had NaN or infinite logits, but the weights are intact"
+          summary: "{{ $labels.instance }}: requests had NaN or infinite logits, and no damaged weights were found"
           description: "The outcome was {{ $labels.outcome }}. The model may overflow in its dtype, or a GPU may have transient faults."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#non-finite-logits"
 
@@ -173,6 +173,16 @@ groups:
           summary: "{{ $labels.instance }}: a rank's weights are not being checked"
           description: "Corruption on it would go unnoticed. /health has the last check of each rank."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#integrity-check-overdue"
+
+      - alert: IntegritySelfTestFailed
+        expr: elastic_integrity_unchecked_ranks > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value }} ranks serve without integrity checks"
+          description: "The checks failed their self-test there, so changed weights would go unnoticed. /health has each rank's integrity_error."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#integrity-self-test-failed"
 
       - alert: ControlLoopSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(elastic_control_loop_lag_seconds_bucket[5m]))) > 0.05

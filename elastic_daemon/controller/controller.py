@@ -307,6 +307,7 @@ class Controller:
             case p.RankLoaded():
                 self.capacity.on_loaded(record)
             case p.RankReady():
+                self.checks.on_ready(event, record)
                 self.coordinator.on_ready(event, record)
             case p.RankExited():
                 self.coordinator.exclude_ranks({record.rank: event.status}, device_error=event.by_device)

@@ -53,7 +53,8 @@ class ReplicatedState:
     """The state that agents keep for the next head: the `controller` snapshot, and the `barred` GPUs with the reasons.
 
     `config` is a digest of the model and the rank settings. `lineage` is the id of the head that started the group, and
-    `generation` counts the adoptions since then. `revision` orders the states of one generation.
+    `generation` counts the adoptions since then. `revision` orders the states of one generation. `commit` is that
+    of a Hugging Face model, which `config` does not cover.
     """
 
     wire_tag = "ReplicatedState"
@@ -63,6 +64,7 @@ class ReplicatedState:
     revision: int
     controller: p.ControllerSnapshot
     barred: dict[str, str]
+    commit: str = ""
 
 
 @dataclass(frozen=True)

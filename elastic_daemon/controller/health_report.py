@@ -67,9 +67,11 @@ class HealthView:
 
     def to_json(self) -> dict[str, Any]:
         snapshot = self._snapshot
+        unchecked = ", ".join(str(rank.rank) for rank in snapshot.ranks if rank.integrity_error is not None)
+        integrity_reason = unchecked and f"ranks without integrity checks, after a failed self-test: {unchecked}"
         return {
             "status": snapshot.status.value,
-            "reason": "; ".join(part for part in (snapshot.reason, self.watchdog.reason) if part),
+            "reason": "; ".join(part for part in (snapshot.reason, self.watchdog.reason, integrity_reason) if part),
             "doing": snapshot.doing,
             "epoch": snapshot.epoch,
             "model": self.model,
@@ -102,6 +104,7 @@ class HealthView:
             "reason": rank.reason,
             "in_flight": self.in_flight_by_rank.get(rank.rank, 0) if rank.state in SERVING_STATES else 0,
             "integrity": self._integrity_json(rank),
+            "integrity_error": rank.integrity_error,
         }
 
     def _integrity_json(self, rank: RankHealth) -> dict[str, Any] | None:

@@ -50,6 +50,7 @@ class IntegrityChecks:
 
     def __post_init__(self) -> None:
         self._last_checks: dict[p.Identity, tuple[float, float]] = {}  # (period, time)
+        self._errors: dict[p.Identity, str] = {}  # of the ranks that failed their self-test
         self._serial = 0
         self._running: _GroupCheck | None = None
         self._request: int | None = None  # the front end's last one, until it is answered
@@ -59,6 +60,16 @@ class IntegrityChecks:
         self._deviating: dict[p.Identity, Audits] = {}  # kept for the vote, because the fault may be intermittent
         self._doubted: set[p.Identity] = set()  # after an inconclusive vote
         self._voted_in: int | None = None  # the epoch of the last vote on all of `_deviating`
+
+    def on_ready(self, event: p.RankReady, record: RankRecord) -> None:
+        """A rank repeats this event to each new supervisor."""
+        if event.integrity_error is not None:
+            self._errors = {key: error for key, error in self._errors.items() if self._core.is_current(key)}
+            self._errors[record.identity] = event.integrity_error
+
+    def has_checks(self, record: RankRecord) -> bool:
+        """Return whether the rank answers `CheckIntegrity`."""
+        return self._core.policy.integrity_checks and record.identity not in self._errors
 
     def on_requested(self, event: p.CheckRequested) -> None:
         self._request = max(event.serial, self._request or 0)
@@ -88,6 +99,8 @@ class IntegrityChecks:
 
     def add_last_check(self, health: p.RankHealth) -> p.RankHealth:
         identity = health.rank, health.incarnation
+        if identity in self._errors and self._core.is_current(identity):
+            return replace(health, integrity_error=self._errors[identity])
         if identity not in self._last_checks or not self._core.is_current(identity):
             return health
         period_s, at = self._last_checks[identity]
@@ -117,12 +130,15 @@ class IntegrityChecks:
         deadlines.clear(Deadline.CHECK, Deadline.CHECK_START)
         # New members may settle an inconclusive vote.
         is_needed = self._request is not None or (self._deviating and self._voted_in != core.epoch)
-        if not is_needed or not core.policy.integrity_checks or core.phase not in (Phase.SERVING, Phase.STOPPING):
+        if not is_needed or core.phase not in (Phase.SERVING, Phase.STOPPING):
             return
         if core.now < self._not_before:
             return deadlines.arm(Deadline.CHECK_START, self._not_before)
         self._serial += 1
-        self._running = _GroupCheck(self._serial, core.epoch, self._request, core.ranks.ids_in(*MEMBER_STATES))
+        checking = {record.rank for record in core.ranks.members if self.has_checks(record)}
+        self._running = _GroupCheck(self._serial, core.epoch, self._request, checking)
+        if not checking:  # the logits guard runs all the same, and its requests wait for an answer
+            return self._finish(self._running)
         self._send(self._running)
 
     def on_timeout(self) -> None:
@@ -149,7 +165,7 @@ class IntegrityChecks:
         """Return the ranks that are proven wrong. If the results differ without proof, make the ranks suspect."""
         core, gpus = self._core, self._capacity.gpus
         self._voted_in = core.epoch
-        members = [record for record in core.ranks.members if check.audits[record.rank]]
+        members = [record for record in core.ranks.members if check.audits.get(record.rank)]
         voters = [
             Voter(
                 record.rank,

@@ -43,7 +43,7 @@ class Policy:
     respread: bool = False  # respread experts after each group change
     host_copies: bool = False  # copy experts that have a single replica to host memory
     kv_pool: bool = False  # ranks keep their KV blocks in host memory that the ranks of a node share
-    integrity_checks: bool = False  # ranks check their weights, arithmetic and logits
+    integrity_checks: bool = False  # ranks check their weights and arithmetic
     replace_nodes: bool = False  # evict a worker node that has lost a GPU
     survive_nodes: int = 0  # how many nodes may fail without the loss of an expert
     max_start_attempts: int = 3  # consecutive failures before startup or an operation fails, or a GPU is barred

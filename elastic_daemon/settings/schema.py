@@ -201,7 +201,7 @@ class Settings(BaseModel):
         HostExpertCopies.AUTO, description="keep unreplicated experts, or else the checkpoint, in host memory"
     )
     integrity_checks: IntegrityChecks | None = Field(
-        None, description="detect and repair corrupted weights and logits; default: on for cpu, off for cuda"
+        None, description="detect and repair corrupted weights and arithmetic; default: on"
     )
     hold_timeout: float = _reloadable(60.0, ge=0, description="seconds to hold requests while nothing is served")
     start_timeout: float = _reloadable(300.0, gt=0, description="seconds that a starting rank may make no progress")
@@ -562,10 +562,7 @@ class Settings(BaseModel):
 
     @property
     def integrity_checks_enabled(self) -> bool:
-        """By default they are off on GPUs, where their cost has not been measured."""
-        if self.integrity_checks is None:
-            return self.device is Device.CPU
-        return self.integrity_checks is IntegrityChecks.ON
+        return self.integrity_checks is not IntegrityChecks.OFF
 
     @property
     def kv_pool_bytes(self) -> int:

@@ -30,6 +30,7 @@ class IntegrityMetrics:
         self._seconds = counter("elastic_integrity_check_seconds_total", "Seconds that ranks spent on those checks")
         self._period = gauge("elastic_integrity_period_seconds", "Longest period of a serving rank's checks")
         self._age = gauge("elastic_integrity_check_age_seconds", "Longest time since a serving rank's last clean check")
+        self._unchecked = gauge("elastic_integrity_unchecked_ranks", "Serving ranks that failed the checks' self-test")
         self.non_finite = counter(
             "elastic_non_finite_logits_total", "Attempts with NaN or infinite logits", ["outcome"]
         )
@@ -51,8 +52,10 @@ class IntegrityMetrics:
         self._seconds.inc(check.seconds)
 
     def update(self, ranks: Iterable[RankHealth], now: float) -> None:
-        """Set the gauges, which are NaN until a serving rank has reported a check."""
+        """Set the gauges. The times are NaN until a serving rank has reported a check."""
         serving = [rank for rank in ranks if rank.state in SERVING_STATES]
+        self._unchecked.set(sum(rank.integrity_error is not None for rank in serving))
+        serving = [rank for rank in serving if rank.integrity_error is None]
         periods = [rank.check_period_s for rank in serving if rank.check_period_s is not None]
         checked_at = (rank.since if rank.checked_at is None else rank.checked_at for rank in serving)
         self._period.set(max(periods, default=math.nan))

@@ -8,6 +8,9 @@ from typing import Literal
 FAULT_DIRECTORY_VARIABLE = "SIMULATED_CUDA_FAULTS"
 """A file in this directory, named after a pid, has a `CollectiveFault` for that process as JSON."""
 
+SELF_TEST_FAULTS_VARIABLE = "SIMULATED_CUDA_SELF_TEST_FAULTS"
+"""JSON that maps "RANK.SHARD" to what its checksums do: "blind" ones are constant, and "raising" ones raise."""
+
 GARBAGE_EVENT = "simulated_garbage"
 """Logged when an abort ends a collective that was waiting for a peer."""
 MISUSE_EVENT = "simulated_misuse"

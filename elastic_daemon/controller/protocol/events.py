@@ -37,6 +37,7 @@ class RankReady:
 
     `layers` is the number of MoE layers, `column` the local expert map, and `gpu` its GPU's UUID (None on CPU).
     `layout` identifies its token format and weight layout, and is None if one process always holds all experts.
+    `integrity_error` is why its integrity checks failed their self-test; it then never sends `RankChecked`.
     """
 
     wire_tag = "RankReady"
@@ -46,6 +47,7 @@ class RankReady:
     column: ExpertMap
     gpu: str | None = None
     layout: Layout | None = None
+    integrity_error: str | None = None
 
 
 @dataclass(frozen=True)

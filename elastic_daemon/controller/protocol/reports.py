@@ -84,6 +84,7 @@ class RankHealth:
     gpus: tuple[str, ...] = ()  # one UUID per TP shard; empty if the GPUs are unknown
     check_period_s: float | None = None  # of its integrity checks; None before the first one
     checked_at: float | None = None  # when the last clean one ended
+    integrity_error: str | None = None  # why it runs without the checks, although they are on
 
     @property
     def gpu(self) -> str | None:

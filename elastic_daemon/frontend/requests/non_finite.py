@@ -14,7 +14,7 @@ from typing import Any
 from elastic_daemon.frontend.requests.ledger import Ledger, LedgerEntry, Strike
 
 OVERFLOW_REASON = (
-    "the model's logits for it were NaN or infinite in two attempts, although the weights are intact. Its input or "
+    "the model's logits for it were NaN or infinite in two attempts, and no damaged weights were found. Its input or "
     "output probably overflows the model's data type"
 )
 TIMEOUT_REASON = "its logits were NaN or infinite, and the ranks were not checked within the hold timeout"

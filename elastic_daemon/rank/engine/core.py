@@ -222,8 +222,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps.on_step_output()
         if self._kv_pool is not None:  # before the aborts, so that a drained request leaves all its blocks
             with self._steps.storing_kv(self._kv_pool.count_store_bytes()):
-                guard = self.worker.model_runner.logits_guard
-                self._kv_pool.on_step_completed(() if guard is None else guard.non_finite_req_ids)
+                self._kv_pool.on_step_completed(self.worker.model_runner.logits_guard.non_finite_req_ids)
         super()._process_aborts_queue()
         if req_ids := self._grammar_budget.end_step(self.scheduler.requests.values()):
             self._fail_slow_grammars(req_ids)
@@ -424,7 +423,8 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._page.set_tp_worker_pids(self.worker.tp_workers.pids)
         gpu = get_device_uuid(self.worker.model_runner.device)
         self._wait_for_store()
-        self._control.register(p.RankReady(*self._identity, len(expert_map), expert_map, gpu, layout))
+        ready = p.RankReady(*self._identity, len(expert_map), expert_map, gpu, layout, self.integrity.error)
+        self._control.register(ready)
         self.park()
         self.run_busy_loop()
 

@@ -245,6 +245,8 @@ class ElasticEplbState(EplbState):
         self._verify_received(received, arriving)
         self._call_transfer_hook(moving, "commit")
         received.commit()
+        if self.weight_checker is not None and arriving:
+            self.weight_checker.complete_references(arriving)
         for target, source in local_copies:
             target.copy_(source)
         for layer in moving:

@@ -14,7 +14,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import WeightsChanged
 from elastic_daemon.rank.heartbeat.reporter import StepTracker
 from elastic_daemon.rank.integrity.pacing import Due
-from elastic_daemon.rank.integrity.shard import ShardChecked, ShardChecker, ShardMismatch
+from elastic_daemon.rank.integrity.shard import ShardChecked, ShardChecker, ShardMismatch, try_create_checker
 from elastic_daemon.rank.integrity.weights import Damage
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverWorker
 from elastic_daemon.rank.tensor_parallel.worker_handles import ControlRpc, TPWorkerGroup
@@ -37,6 +37,7 @@ class NullIntegrityMonitor:
     """The monitor of a rank without integrity checks, and the interface of `IntegrityMonitor`."""
 
     is_corrupted = False
+    error: str | None = None  # why the checks failed their self-test
 
     def get_due(self) -> Due:
         return Due()
@@ -250,12 +251,19 @@ class IntegrityMonitor(NullIntegrityMonitor):
 def start_monitor(
     identity: p.Identity, worker: ElasticWorker, steps: StepTracker, send: Callable[[FromRank], None]
 ) -> NullIntegrityMonitor:
-    """Start the checks in all shards, if the rank has them. Call this after warm-up."""
+    """Start the checks in all shards, if the rank has them and they pass their self-test. Call this after warm-up."""
     plan = get_rank_plan(worker.vllm_config)
     if not plan.integrity_checks:
         return NullIntegrityMonitor()
     tp_workers = worker.tp_workers if isinstance(worker, TPDriverWorker) else TPWorkerGroup((), plan.on_failure)
     tp_workers.start_call("start_integrity_checks")
-    checker = ShardChecker.create(worker, tp_workers.check_reports.put)
-    tp_workers.collect_results()
-    return IntegrityMonitor(identity, checker, tp_workers, plan.slots_per_shard, steps, send)
+    checker = try_create_checker(worker, tp_workers.check_reports.put)
+    errors = [result for result in (checker, *tp_workers.collect_results()) if isinstance(result, str)]
+    if isinstance(checker, ShardChecker) and not errors:
+        return IntegrityMonitor(identity, checker, tp_workers, plan.slots_per_shard, steps, send)
+    log.error("integrity_self_test_failed", reason=errors[0])
+    tp_workers.call("drop_integrity_checks")
+    worker.drop_weight_checks()
+    monitor = NullIntegrityMonitor()
+    monitor.error = errors[0]
+    return monitor

@@ -64,6 +64,8 @@ class SlotReferences:
     on the device, in stream order with the weights, so a queued comparison never sees one changed without the other.
     """
 
+    pieces: list[Piece]
+
     @torch.inference_mode(False)  # otherwise `values` could only be modified in inference mode
     def __init__(self, tensors: Mapping[str, torch.Tensor]) -> None:
         self._tensors = {name: _SplitTensor(tensor) for name, tensor in tensors.items()}
@@ -73,7 +75,10 @@ class SlotReferences:
             for part in split.content.split(split.part_length, dim=1)
         ]
         first = parts[0][1]
-        self.values = torch.empty(len(first), len(parts), dtype=torch.int64, device=first.device)
+        self.values = torch.zeros(len(first), len(parts), dtype=torch.int64, device=first.device)
+        self._take_references(parts)
+
+    def _take_references(self, parts: list[tuple[str, torch.Tensor, int]]) -> None:
         self.pieces = [
             piece
             for references, (name, part, step) in zip(self.values.unbind(1), parts, strict=True)
@@ -97,13 +102,40 @@ class SlotReferences:
         return torch.cat([checksum(part) for s in splits for part in s.content[slot].split(s.part_length)])
 
     def differs(self, parts: list[torch.Tensor]) -> torch.Tensor:
-        """Return whether one row of each of `slot_bytes`, or a copy, contradicts its own reference. One element."""
+        """Return whether one row of each of `slot_bytes`, or a copy, contradicts its own reference. One element.
+
+        A blank reference, which comes from a rank without checks, contradicts nothing.
+        """
         *weights, reference = parts
-        return (self._compute(weights).view(torch.uint8) != reference).any()
+        return (self._compute(weights).view(torch.uint8) != reference).any() & ~is_blank(reference)
+
+    def take_reference(self, parts: list[torch.Tensor]) -> None:
+        """Set the reference in one row of each of `slot_bytes` from its weights."""
+        *weights, reference = parts
+        reference.copy_(self._compute(weights).view(torch.uint8))
 
     def _compute(self, weights: Iterable[torch.Tensor]) -> torch.Tensor:
         pairs = zip(self._tensors.values(), weights, strict=True)
         return torch.cat([value for split, tensor in pairs for value in split.compute(tensor)])
+
+
+class BlankReferences(SlotReferences):
+    """Takes the place of references in transfers with ranks that have them, and computes no checksum."""
+
+    def _take_references(self, parts: list[tuple[str, torch.Tensor, int]]) -> None:
+        self.pieces = []
+
+    @property
+    def slot_bytes(self) -> list[torch.Tensor]:
+        self.values.zero_()  # a reference that came with an expert does not follow later loads into its slot
+        return super().slot_bytes
+
+    def differs(self, parts: list[torch.Tensor]) -> torch.Tensor:
+        return self.values.new_zeros((), dtype=torch.bool)
+
+
+def is_blank(reference: torch.Tensor) -> torch.Tensor:
+    return (reference == 0).all()
 
 
 def _make_pieces(name: str, part: torch.Tensor, references: torch.Tensor, step: int) -> Iterator[Piece]:

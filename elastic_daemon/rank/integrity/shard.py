@@ -9,9 +9,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from elastic_daemon.rank.distributed.nccl_lifecycle import NcclAbort
+from elastic_daemon.rank.errors import summarize_error
 from elastic_daemon.rank.experts.respread import Stopwatch, start_stopwatch
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.pacing import Due, Pacer
+from elastic_daemon.rank.integrity.self_test import WeightsNotRestored, prove_checks
 from elastic_daemon.rank.integrity.weights import Damage, WeightChecker
 from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
@@ -97,10 +99,11 @@ class ShardChecker:
 
     @classmethod
     def create(cls, worker: ElasticWorker, report: Callable[[ShardReport], None]) -> ShardChecker:
-        """Take the reference checksums. Call this after warm-up, when nothing changes the weights any more."""
+        """Take the reference checksums and prove the checks. Call this after warm-up, when the weights are final."""
         device = worker.model_runner.device
         audit = ArithmeticAudit.create(worker)
         weights = worker.start_weight_checks(audit.tensors)
+        prove_checks(weights, audit, device, CALIBRATION_BYTES[device.type])
         shard = get_rank_plan(worker.vllm_config).shard
         timer = partial(start_stopwatch, device) if is_accelerator(device) else _start_cpu_timer
         costs = measure_costs(weights, audit, CALIBRATION_BYTES[device.type], timer)
@@ -186,6 +189,18 @@ class ShardChecker:
             self._report(ShardChecked(self._shard, self._request, period_s, self._seconds, self._audit_result))
             self._request, self._pass_finished, self._seconds = ROLLING, False, 0.0
         return not self._pass_finished
+
+
+def try_create_checker(worker: ElasticWorker, report: Callable[[ShardReport], None]) -> ShardChecker | str:
+    """Return a proven checker, or why there is none. Then call `drop_weight_checks` in all of the rank's shards."""
+    if (error := worker.model_runner.weight_checker_error) is not None:
+        return str(error)
+    try:
+        return ShardChecker.create(worker, report)
+    except WeightsNotRestored:
+        raise
+    except Exception as error:  # if the device itself has failed, the rank's next call fails too
+        return summarize_error(error)
 
 
 def _start_cpu_timer() -> Stopwatch:

@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import NamedTuple
 
 import torch
@@ -13,7 +14,7 @@ import torch
 from elastic_daemon.checkpoint.host_copy_files import Weights
 from elastic_daemon.errors import WeightsChanged
 from elastic_daemon.rank.integrity.pending_copy import PendingCopy
-from elastic_daemon.rank.integrity.references import Piece, SlotReferences
+from elastic_daemon.rank.integrity.references import BlankReferences, Piece, SlotReferences, is_blank
 
 
 class ScanProgress(NamedTuple):
@@ -69,6 +70,11 @@ class WeightChecker:
         for name, tensor in tensors.items():
             if tensor.numel():
                 self.add(SlotReferences({name: tensor.detach()[None]}))
+
+    @property
+    def first_piece(self) -> Piece:
+        """The piece with which a pass begins: of the first expert slots, if there are any."""
+        return self._entries[0].piece
 
     def start_next(self, max_bytes: int) -> int:
         """Queue the next pieces of the pass, at least one, and return their size; 0 if all are queued. Never waits."""
@@ -142,8 +148,28 @@ class WeightChecker:
         references.values[slot].copy_(references.compute(weights))
         self.restart_pass()  # an outstanding mismatch may be that of the old content
 
+    def complete_references(self, arrived: Sequence[tuple[int, list[torch.Tensor]]]) -> None:
+        """Take the references of the (layer, row of `slot_bytes`) that have come without one. Waits for the device."""
+        blank = torch.stack([is_blank(parts[-1]) for _, parts in arrived]).tolist()
+        for layer, parts in compress(arrived, blank):
+            self.experts[layer].take_reference(parts)
+
     def _get_name(self, entry: _Entry) -> str:
         return entry.piece.name if entry.layer is None else f"{self._layer_names[entry.layer]}.{entry.piece.name}"
+
+
+class UncheckedWeights(WeightChecker):
+    """Lets a process without checks exchange experts with processes that have them."""
+
+    def __init__(self, experts: Sequence[Weights]) -> None:
+        super().__init__()
+        self.experts = [BlankReferences(weights) for weights in experts]
+
+    def require_intact(self, slots: Iterable[tuple[int, int]]) -> None:
+        pass
+
+    def complete_references(self, arrived: Sequence[tuple[int, list[torch.Tensor]]]) -> None:
+        pass
 
 
 def _compare(entries: Sequence[_Entry]) -> torch.Tensor:

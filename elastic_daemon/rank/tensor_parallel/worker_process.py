@@ -44,7 +44,7 @@ from elastic_daemon.rank.fault_injection import install_hang_fault, start_corrup
 from elastic_daemon.rank.heartbeat.compilation import CompileMonitor
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
-from elastic_daemon.rank.integrity.shard import ShardChecker
+from elastic_daemon.rank.integrity.shard import ShardChecker, try_create_checker
 from elastic_daemon.rank.tensor_parallel.worker_handles import (
     AbortCollectives,
     ControlRpc,
@@ -261,8 +261,15 @@ class TPWorkerProc:
     def confirm_loaded(self) -> None:
         """Do nothing. The reply shows that the weights are loaded, because commands only run afterwards."""
 
-    def start_integrity_checks(self) -> None:
-        self.checker = ShardChecker.create(self._loaded_worker, self.send)
+    def start_integrity_checks(self) -> str | None:
+        """Return why the checks do not work in this shard, or None."""
+        if isinstance(checker := try_create_checker(self._loaded_worker, self.send), str):
+            return checker
+        self.checker = checker
+        return None
+
+    def drop_integrity_checks(self) -> None:
+        self._loaded_worker.drop_weight_checks()
 
     def begin_warmup(self) -> None:
         self._warmup_stack = contextlib.ExitStack()

@@ -32,6 +32,7 @@ from elastic_daemon.placement import EMPTY, IntArray, Load, Placement, SlotLoad,
 from elastic_daemon.rank.cuda_graphs.static_outputs import StaticMoEOutputs
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections, EpochGroups
 from elastic_daemon.rank.distributed.tp_groups import TPEpochGroups, TPShard
+from elastic_daemon.rank.errors import is_device_fault, summarize_error
 from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.initial_load import load_draft_model, load_target_model
@@ -50,7 +51,7 @@ from elastic_daemon.rank.fault_injection import make_transfer_fault_hook
 from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage
 from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
 from elastic_daemon.rank.integrity.model_weights import ModelWeightChecker
-from elastic_daemon.rank.integrity.weights import WeightChecker
+from elastic_daemon.rank.integrity.weights import UncheckedWeights, WeightChecker
 from elastic_daemon.rank.lora.manager import ElasticWorkerLoRAManager, strip_lora_layers
 from elastic_daemon.rank.warmup_sizes import get_group_token_counts, get_local_token_counts, get_warmup_group_sizes
 from elastic_daemon.rank.worker.abort_cleanup import ModelStepState
@@ -60,6 +61,7 @@ from elastic_daemon.vllm_compat.config.cuda_graphs import piecewise_graphs_have_
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.vllm_compat.request_logging import enable_info_logging, get_requested_loggers
+from elastic_daemon.vllm_compat.transient_errors import is_transient
 from elastic_daemon.wire.rank_messages import Rendezvous
 
 log = structlog.get_logger(__name__)
@@ -78,6 +80,7 @@ class ElasticModelRunner:
     eplb_state: ElasticEplbState
     expert_slots: ExpertSlots
     weight_checker: ModelWeightChecker | None = None
+    weight_checker_error: str | None = None  # why no references could be taken at load
     _moe_model: MixtureOfExperts
     _step_state: ModelStepState
     execute_model_state: Any
@@ -151,12 +154,28 @@ class ElasticModelRunner:
         plan = get_rank_plan(self.vllm_config)
         if plan.integrity_checks:
             slots = self.expert_slots if self.parallel_config.enable_eplb else None
-            self.weight_checker = ModelWeightChecker(self._loaded_models.models, slots, self.device)
-            self.eplb_state.weight_checker = self.weight_checker
+            try:
+                self.weight_checker = ModelWeightChecker(self._loaded_models.models, slots, self.device)
+                self.eplb_state.weight_checker = self.weight_checker
+            except Exception as error:  # counts as a failed self-test
+                self.weight_checker_error = summarize_error(error)
+                self.drop_weight_checks()
         self.eplb_state.on_transfer = make_transfer_fault_hook(plan.rank)
         num_slots = get_ep_group().world_size * plan.slots_per_shard
         table = self._loaded_models.placement.physical_to_logical()[:, :num_slots]
         self.eplb_state.reset_placement(self.model_config, self._moe_model, table)
+
+    def drop_weight_checks(self) -> None:
+        """Stop computing checksums. Transfers keep their format, because the other ranks may have checks."""
+        slots = self.expert_slots
+        self.weight_checker = slots.checker = None
+        experts = slots.get_all_weights() if self.parallel_config.enable_eplb else []
+        try:
+            self.eplb_state.weight_checker = UncheckedWeights([weights for _, weights in experts])
+        except Exception as error:
+            if is_transient(error) or is_device_fault(error):
+                raise
+            self.eplb_state.weight_checker = None  # this layout can have no references, on any rank
 
     @torch.inference_mode()  # tensors that a step created can only be modified in inference mode
     def clear_requests(self) -> None:
@@ -184,7 +203,6 @@ class ElasticWorker:
     groups: EpochGroups
     determine_available_memory: Callable[[], int]
     stream_counters: StreamCounters | None = None
-    weight_checker: WeightChecker | None = None
 
     def install_groups(self, device: torch.device) -> None:
         """Replace vLLM's single-process groups with groups that an epoch can bind."""
@@ -357,8 +375,13 @@ class ElasticWorker:
         checker.add_dense(constants)
         if checker.experts:
             runner.expert_slots.checker = checker
-        self.weight_checker = checker
         return checker
+
+    def drop_weight_checks(self) -> None:
+        """Undo `start_weight_checks`, or any part of it."""
+        self.model_runner.drop_weight_checks()
+        if self.vllm_config.lora_config is not None:
+            self.model_runner.lora_manager.observe_activations(lambda _slot, _adapter: None)
 
     def load_experts(self, loads: Iterable[SlotLoad], copies: HostCopies | None) -> LoadResult:
         """Load the experts of a repair plan, while the rank is parked."""

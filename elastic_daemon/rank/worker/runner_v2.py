@@ -17,11 +17,10 @@ from elastic_daemon.rank.integrity.logits_guard import LogitsGuard
 from elastic_daemon.rank.integrity.tainted_blocks import get_tainted_block_ids, zero_blocks
 from elastic_daemon.rank.worker.base import ElasticModelRunner
 from elastic_daemon.vllm_compat.overrides import override_attrs
-from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 
 class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
-    logits_guard: LogitsGuard | None = None
+    logits_guard: LogitsGuard
 
     @property
     def _has_draft_model(self) -> bool:
@@ -44,8 +43,7 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         with override_attrs(self.parallel_config, enable_eplb=False):  # ElasticEplbState replaces vLLM's EPLB
             super().load_model(model=model)
         self.init_expert_state()
-        if get_rank_plan(self.vllm_config).integrity_checks:
-            self.logits_guard = LogitsGuard(model)
+        self.logits_guard = LogitsGuard(model)
         self.eplb._has_registered_models = True
         if self._has_draft_model:
             self.speculator.set_eplb_state(self.eplb_state)
@@ -73,25 +71,23 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         Drafting has collectives and writes to the same blocks, so the step can still be aborted until then.
         """
         step, guard = self.execute_model_state, self.logits_guard
-        if guard is not None:
-            guard.begin_step()
+        guard.begin_step()
         output = super().sample_tokens(grammar_output)
         if output is not None and self._has_draft_model and self.parallel_config.enable_eplb:
             self.output_copy_stream.wait_stream(self.main_stream)
             output.copy_event.record(self.output_copy_stream)
-        if guard is None or step is None:
+        if step is None:
             return output
         return guard.end_step(output, step.input_batch.num_draft_tokens_per_req)
 
     def sample(self, *args: Any, **kwargs: Any) -> Any:
         """Clamp sampled ids to the vocabulary, because an already queued step may look them up.
 
-        NaN logits can yield an invalid id, which would destroy the CUDA context. They come from aborted steps. A rank
-        without peers has none, but must survive a NaN from the model itself if it drafts tokens or checks its logits.
+        NaN logits can yield an invalid id, which would destroy the CUDA context. They come from aborted steps, or
+        from the model itself.
         """
         sampled = super().sample(*args, **kwargs)
-        if self.parallel_config.enable_eplb or self.speculator is not None or self.logits_guard is not None:
-            sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
+        sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
         return sampled
 
     def set_kv_block_zeroer(self, zeroer: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 from types import SimpleNamespace
 
@@ -15,7 +16,10 @@ from elastic_daemon.patches import cpu
 from elastic_daemon.rank.distributed import nccl_bindings
 from elastic_daemon.rank.distributed.epoch_groups import NO_EXPERT, EpochCommunicator
 from elastic_daemon.rank.heartbeat import stream_counters
+from elastic_daemon.rank.integrity import references
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverWorker
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+from tests.simulated_cuda.protocol import SELF_TEST_FAULTS_VARIABLE
 from tests.simulated_cuda.stand_ins import nccl, runtime
 
 
@@ -37,6 +41,21 @@ def _checking_expert_ids(dispatch):
     return checked
 
 
+def _break_checksums(plan) -> None:
+    fault = json.loads(os.environ.get(SELF_TEST_FAULTS_VARIABLE, "{}")).get(f"{plan.rank}.{plan.shard}")
+
+    def broken(function):
+        def compute(tensor):
+            if fault == "raising":
+                raise RuntimeError("no kernel for this data type")
+            return torch.ones_like(function(tensor))
+
+        return compute
+
+    if fault is not None:
+        references.checksum, references.checksum_words = map(broken, (references.checksum, references.checksum_words))
+
+
 runtime.install()
 EpochCommunicator.dispatch = _checking_expert_ids(EpochCommunicator.dispatch)
 torch.distributed.ProcessGroupNCCL = nccl.ProcessGroupNCCL
@@ -51,6 +70,7 @@ class HostWorker(CPUWorker):
 
     def init_device(self) -> None:
         cpu.install()
+        _break_checksums(get_rank_plan(self.vllm_config))
         self.device = torch.device("cpu")
         os.environ["VLLM_DIST_IDENT"] = f"elastic-{os.getpid()}"
         init_worker_distributed_environment(

@@ -51,6 +51,26 @@ def test_health_has_the_last_check_of_the_current_incarnation() -> None:
     assert [(rank.check_period_s, rank.checked_at) for rank in ranks[:2]] == [(4.0, shell.now), (None, None)]
 
 
+def fail_self_test(shell: Shell, rank: int) -> None:
+    shell.send(p.RankReady(*shell.identity(rank), 1, (), integrity_error="no alarm"))
+
+
+def test_rank_that_failed_its_self_test_is_reported_and_not_awaited() -> None:
+    fail_self_test(shell := serving(), 1)
+    errors = [rank.integrity_error for rank in shell.controller.health_snapshot(shell.now).ranks]
+    assert errors == [None, "no alarm", None, None]
+    assert asked(actions := shell.send(p.CheckRequested(1))) == [0, 2, 3]
+    serial = of(p.CheckIntegrity, actions)[0].serial
+    assert [action for rank in (0, 2, 3) for action in checked(shell, rank, serial)] == [p.CheckFinished(1)]
+
+
+def test_request_is_answered_at_once_if_no_rank_has_checks() -> None:
+    shell = serving()
+    for rank in range(4):
+        fail_self_test(shell, rank)
+    assert shell.send(p.CheckRequested(1)) == [p.CheckFinished(1)]
+
+
 def test_later_requests_share_the_next_check_after_a_pause() -> None:
     shell = serving()
     assert asked(shell.send(p.CheckRequested(1))) == [0, 1, 2, 3]

@@ -16,7 +16,7 @@ from elastic_daemon.wire.zygote_messages import ModelInfo
 
 @pytest.mark.parametrize(
     ("device", "value", "enabled"),
-    [("cpu", None, True), ("cuda", None, False), ("cpu", "off", False), ("cuda", "ON", True)],
+    [("cpu", None, True), ("cuda", None, True), ("cpu", "off", False), ("cuda", "ON", True)],
 )
 def test_the_ranks_and_the_controller_get_the_same_value(device: str, value: str | None, enabled: bool) -> None:
     settings = Settings.model_validate({"device": device, "integrity_checks": value})

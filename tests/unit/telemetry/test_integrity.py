@@ -52,6 +52,9 @@ def test_gauges_follow_the_serving_rank_that_is_furthest_behind() -> None:
     assert gauges(fast, slow) == [9, 8]
     assert gauges(fast, replace(slow, state=RankState.EXCLUDED)) == [4, 1]
     assert gauges(fast, unchecked) == [4, 30]
+    assert registry.get_sample_value("elastic_integrity_unchecked_ranks") == 0
+    assert gauges(fast, replace(unchecked, integrity_error="no alarm")) == [4, 1], "it has its own alert"
+    assert registry.get_sample_value("elastic_integrity_unchecked_ranks") == 1
 
 
 def test_many_requests_with_non_finite_logits_make_few_events() -> None:

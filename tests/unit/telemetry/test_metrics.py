@@ -53,6 +53,7 @@ EXPORTED = {
     "elastic_integrity_check_age_seconds": ("gauge", ()),
     "elastic_integrity_check_seconds_total": ("counter", ()),
     "elastic_integrity_checks_total": ("counter", ()),
+    "elastic_integrity_unchecked_ranks": ("gauge", ()),
     "elastic_integrity_inconclusive_audits_total": ("counter", ()),
     "elastic_integrity_period_seconds": ("gauge", ()),
     "elastic_kv_pool_bytes": ("gauge", ()),

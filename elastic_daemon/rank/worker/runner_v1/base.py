@@ -15,7 +15,6 @@ from elastic_daemon.rank.integrity.tainted_blocks import get_tainted_block_ids, 
 from elastic_daemon.rank.worker.base import ElasticModelRunner
 from elastic_daemon.rank.worker.runner_v1 import seeds
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import NoTransfers
-from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 
 class ElasticRunnerV1(ElasticModelRunner):
@@ -30,7 +29,7 @@ class ElasticRunnerV1(ElasticModelRunner):
     mamba_state_idx: dict[str, int]
     kv_caches: list[torch.Tensor]
     kv_cache_config: Any
-    logits_guard: LogitsGuard | None = None
+    logits_guard: LogitsGuard
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
         runner_v1.install()
@@ -44,8 +43,7 @@ class ElasticRunnerV1(ElasticModelRunner):
 
     def init_expert_state(self) -> None:
         super().init_expert_state()
-        if get_rank_plan(self.vllm_config).integrity_checks:
-            self.logits_guard = LogitsGuard(self._loaded_models.models[0])
+        self.logits_guard = LogitsGuard(self._loaded_models.models[0])
         if hasattr(self, "drafter"):
             self.drafter.eplb_state = self.eplb_state
 
@@ -67,7 +65,7 @@ class ElasticRunnerV1(ElasticModelRunner):
         return corrections
 
     def execute_model(self, scheduler_output: SchedulerOutput, *args: Any, **kwargs: Any) -> Any:
-        if self.logits_guard is not None and scheduler_output.total_num_scheduled_tokens:
+        if scheduler_output.total_num_scheduled_tokens:
             self.logits_guard.begin_step()
         return super().execute_model(scheduler_output, *args, **kwargs)  # type: ignore[misc]  # mixin
 
@@ -101,7 +99,7 @@ class ElasticRunnerV1(ElasticModelRunner):
         step, mask = self.execute_model_state, self.discard_request_mask.np[: self.input_batch.num_reqs]
         with seeds.detach_generators(self.input_batch.generators, mask.nonzero()[0].tolist()):
             output = super().sample_tokens(grammar_output)
-        if self.logits_guard is None or step is None:
+        if step is None:
             return output
         drafts = step.spec_decode_metadata
         return self.logits_guard.end_step(output, None if drafts is None else drafts.num_draft_tokens)

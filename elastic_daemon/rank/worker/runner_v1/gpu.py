@@ -21,8 +21,7 @@ class ElasticGPUModelRunner(ElasticRunnerV1, GPUModelRunner):
     def _sample(self, *args: Any, **kwargs: Any) -> Any:
         """Keep ids from NaN logits in the vocabulary, because an already queued step looks them up. -1 is no token."""
         sampled = super()._sample(*args, **kwargs)
-        if self.logits_guard is not None:
-            sampled.sampled_token_ids.clamp_(-1, self.input_batch.vocab_size - 1)
+        sampled.sampled_token_ids.clamp_(-1, self.input_batch.vocab_size - 1)
         return sampled
 
     def set_kv_block_zeroer(self, zeroer: Any) -> None:
