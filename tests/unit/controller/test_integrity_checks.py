@@ -59,7 +59,8 @@ def test_rank_that_failed_its_self_test_is_reported_and_not_awaited() -> None:
     fail_self_test(shell := serving(), 1)
     errors = [rank.integrity_error for rank in shell.controller.health_snapshot(shell.now).ranks]
     assert errors == [None, "no alarm", None, None]
-    assert asked(actions := shell.send(p.CheckRequested(1))) == [0, 2, 3]
+    actions = shell.send(p.CheckRequested(1))
+    assert asked(actions) == [0, 2, 3]
     serial = of(p.CheckIntegrity, actions)[0].serial
     assert [action for rank in (0, 2, 3) for action in checked(shell, rank, serial)] == [p.CheckFinished(1)]
 
