@@ -1,4 +1,4 @@
-"""The private directory on tmpfs that holds a node's KV segments, and the names of its files.
+"""The private directory on tmpfs that links to a node's KV segments, and the names of those links.
 
 It has a random name, because /dev/shm is shared with other users. Ranks reach it through a link in the runtime
 directory to a descriptor of its owner, the master process or the agent, so nobody can redirect them by taking that name
@@ -16,6 +16,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from elastic_daemon.kv_pool.files import FileHolder
 from elastic_daemon.kv_pool.sizing import Demand, Room, largest_segment
 from elastic_daemon.process.rank_files import try_unlink
 from elastic_daemon.process.resources import file_system_capacity, is_memory_backed, memory_capacities
@@ -57,7 +58,7 @@ def affordable_bytes(directory: Path, wanted: int) -> int:
 
 
 class PoolDirectory:
-    """Owns the directory behind `runtime.kv_pool_dir`. That link is absent while no tmpfs is usable."""
+    """Owns the directory behind `runtime.kv_pool_dir`, and its files. That link is absent while no tmpfs is usable."""
 
     def __init__(self, runtime: RuntimePaths, *, wanted: bool) -> None:
         """Remove the directories of this user's killed daemons, even if no pool is `wanted` now."""
@@ -66,6 +67,7 @@ class PoolDirectory:
         self._pid = os.getpid()
         self._fd: int | None = None
         self._path = Path()
+        self._files = FileHolder()
         for parent in self._parents:
             _remove_leftovers(parent)
 
@@ -74,18 +76,20 @@ class PoolDirectory:
         return SHARED_MEMORY_DIR, self._runtime.path
 
     def ensure(self) -> None:
-        """Create the directory and the link, unless they exist. Call this periodically: either may be deleted."""
+        """Create the directory, its spare files and the link, unless they exist. Call this periodically."""
         if not self.wanted:
             return
         with contextlib.suppress(OSError):  # the next call retries
             if self._fd is None or not os.fstat(self._fd).st_nlink:
                 self._create()
             link = self._runtime.kv_pool_dir
-            uses_descriptors = self._runtime.stable_path.is_relative_to("/proc")
-            target = Path(f"/proc/{self._pid}/fd/{self._fd}") if uses_descriptors else self._path
+            target = Path(f"/proc/{self._pid}/fd/{self._fd}")
             if not link.is_symlink() or link.readlink() != target:
                 link.unlink(missing_ok=True)
                 link.symlink_to(target)
+        if self._fd is not None:  # even if the runtime directory is unusable
+            with contextlib.suppress(OSError):
+                self._files.restock(Path(f"/proc/{self._pid}/fd/{self._fd}"))
 
     def _create(self) -> None:
         """Create the directory on the tmpfs with the most free space. Raise OSError."""
@@ -119,6 +123,7 @@ class PoolDirectory:
         if self._fd is not None:
             try_unlink(self._runtime.kv_pool_dir)
             shutil.rmtree(self._path, ignore_errors=True)
+            self._files.close()
             os.close(self._fd)
             self._fd = None
 

@@ -18,10 +18,10 @@ from elastic_daemon.controller.protocol import Identity
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.kv_pool import sizing
 from elastic_daemon.kv_pool.directory import list_files, measure_room
+from elastic_daemon.kv_pool.files import delete_file
 from elastic_daemon.kv_pool.sizing import GIB, MIB, Demand, PoolSize
 from elastic_daemon.model_size import read_model_size
 from elastic_daemon.placement import PlacementError
-from elastic_daemon.process.rank_files import try_unlink
 from elastic_daemon.process.resources import is_memory_backed
 from elastic_daemon.process.runtime_dir import RuntimePaths
 from elastic_daemon.settings.schema import Device
@@ -65,13 +65,18 @@ def plan_pool(runtime: RuntimePaths, request: Configure, model: ModelInfo, ranks
     """Size the pool of a node that has yet to start its `ranks` ranks. Raise ConfigError if a size cannot be met."""
     if model.kv_pool_refusal or not ranks:
         return PoolSize(0, model.kv_pool_refusal or "this node has no ranks"), Demand(ranks)
+
+    def refuse(reason: str) -> tuple[PoolSize, Demand]:
+        if request.kv_pool_bytes:
+            raise ConfigError(f"--kv-pool-size: {reason}")
+        return PoolSize(0, reason), Demand(ranks)
+
+    if not runtime.stable_path.is_relative_to("/proc"):
+        return refuse("ranks cannot open the files of the master process or agent through /proc")
     try:
         room, demand = measure_room(runtime.kv_pool_dir), estimate_demand(runtime, request, model, ranks)
     except OSError as error:
-        reason = f"neither /dev/shm nor the runtime directory is a usable tmpfs ({error.strerror})"
-        if request.kv_pool_bytes:
-            raise ConfigError(f"--kv-pool-size: {reason}") from error
-        return PoolSize(0, reason), Demand(ranks)
+        return refuse(f"neither /dev/shm nor the runtime directory is a usable tmpfs ({error.strerror})")
     if request.kv_pool_bytes:
         return sizing.check_size(room, demand, request.kv_pool_bytes), demand
     return sizing.size_automatically(room, demand, model.kv_cache_bytes, model.kv_bytes_per_token), demand
@@ -157,4 +162,4 @@ class NodePool:
 def _delete(files: Iterable[list[Path]]) -> None:
     for paths in files:
         for path in paths:
-            try_unlink(path)
+            delete_file(path)

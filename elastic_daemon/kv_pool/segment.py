@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import stat
 import struct
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,12 +23,14 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
+from elastic_daemon.kv_pool.files import create_file, delete_file, open_file
+
 SUFFIX = ".kv"
-MAGIC = b"EEPKV001"
+MAGIC = b"EEPKV002"
 HEADER = struct.Struct("<8s32sQQQ")  # magic, layout digest, block bytes, shards, slots; then their checksum
 CHECKSUM_BYTES = 8
 INDEX_OFFSET = 128
-ENTRY = struct.Struct("<32sQQQ")
+ENTRY = struct.Struct("<32sQQQQ")
 INDEX_WORDS = ENTRY.size // 8
 
 Bytes = npt.NDArray[np.uint8]
@@ -66,6 +67,8 @@ class Entry(NamedTuple):
 
     key: bytes
     generation: int
+    stamp: int
+    """The step from which the block derives, which decides whether a request may use it after a loss."""
     mark: int
     position: int
     """One more than the block's position in a running request, or 0. It only selects and orders blocks to transfer."""
@@ -80,8 +83,8 @@ class Location(NamedTuple):
     key: bytes
 
 
-def valid_mark(epoch: bytes, key: bytes, generation: int) -> int:
-    return int(xxhash.xxh3_64_intdigest(key + generation.to_bytes(8, "little") + epoch)) | 1
+def valid_mark(epoch: bytes, key: bytes, generation: int, stamp: int) -> int:
+    return int(xxhash.xxh3_64_intdigest(key + struct.pack("<QQ", generation, stamp) + epoch)) | 1
 
 
 def checksum(layout: Layout, at: Location, shard: int, block: Bytes) -> bytes:
@@ -100,14 +103,14 @@ class Segment:
     @classmethod
     def create(cls, path: Path, layout: Layout, slots: int) -> Self:
         """Allocate all of a new file, or raise OSError and leave nothing."""
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        fd = create_file(path)
         try:
             os.posix_fallocate(fd, 0, layout.file_bytes(slots))
             header = HEADER.pack(MAGIC, layout.digest, layout.block_bytes, layout.shards, slots)
             os.pwrite(fd, header + xxhash.xxh3_64_digest(header), 0)
         except BaseException:
             os.close(fd)
-            path.unlink(missing_ok=True)
+            delete_file(path)
             raise
         return cls(fd, layout, slots)
 
@@ -115,16 +118,13 @@ class Segment:
     def open(cls, path: Path, layout: Layout | None = None, *, write: bool = False) -> Self | None:
         """Return None unless the file is a complete segment of this user, with the layout if one is given."""
         with contextlib.suppress(OSError, ValueError, struct.error), contextlib.ExitStack() as cleanup:
-            fd = os.open(path, (os.O_RDWR if write else os.O_RDONLY) | os.O_NOFOLLOW | os.O_NONBLOCK)
+            fd = open_file(path, os.O_RDWR if write else os.O_RDONLY)
             cleanup.callback(os.close, fd)
-            status = os.fstat(fd)
-            if not stat.S_ISREG(status.st_mode) or status.st_uid != os.geteuid():
-                return None
             header = os.pread(fd, HEADER.size + CHECKSUM_BYTES, 0)
             magic, digest, block_bytes, shards, slots = HEADER.unpack_from(header)
             found = Layout(digest, block_bytes, shards)
             intact = magic == MAGIC and header[HEADER.size :] == xxhash.xxh3_64_digest(header[: HEADER.size])
-            if intact and layout in (None, found) and status.st_size == found.file_bytes(slots):
+            if intact and layout in (None, found) and os.fstat(fd).st_size == found.file_bytes(slots):
                 cleanup.pop_all()
                 return cls(fd, found, slots)
         return None
@@ -178,4 +178,4 @@ class Segment:
 def published(index: Index, slot: int, epoch: bytes) -> Entry | None:
     """Return a slot's entry if it has the valid mark of this epoch."""
     entry = Entry(*ENTRY.unpack_from(index.data, slot * ENTRY.size))
-    return entry if entry.mark == valid_mark(epoch, entry.key, entry.generation) else None
+    return entry if entry.mark == valid_mark(epoch, entry.key, entry.generation, entry.stamp) else None

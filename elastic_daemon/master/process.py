@@ -407,7 +407,7 @@ class Master:
                 self._notify_socket.send(**fields)
             case UsePlainPath():
                 self._runtime.use_plain_path()
-                self._kv_pool_dir.ensure()
+                self._kv_pool_dir.close()
                 if self._hub is not None:
                     self._hub.kill()  # it restarts with the plain path
             case CheckRuntimeDir():

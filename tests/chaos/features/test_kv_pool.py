@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
+import shutil
 import signal
 import stat
 from collections.abc import Callable, Sequence
@@ -16,6 +18,7 @@ import pytest
 
 from bench.lib.metrics import parse_samples
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.kv_pool.directory import segment_path
 from elastic_daemon.kv_pool.segment import ENTRY, HEADER, INDEX_OFFSET
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, bundled_tokenizer, run_streams
 from tests.support.cgroups import temporary_cgroup
@@ -83,13 +86,29 @@ def test_killed_ranks_request_is_restored_after_a_supervisor_failover(socket_dir
     assert not directory.exists()
 
 
+@pytest.mark.parametrize("victims", [pytest.param("master", marks=pytest.mark.ci), "all"])
+def test_no_block_outlives_a_sigkill(socket_dir: Path, victims: str) -> None:
+    with Cluster(socket_dir / "run", *TWO_RANKS) as cluster:
+        run_streams(cluster, [long_prompt(0)], 4)
+        directory, files = pool_dir(cluster), segments(cluster)
+        assert [file.stat().st_nlink for file in files] == [0, 0]
+        processes = [psutil.Process(pid) for pid in (cluster.process.pid, *cluster.descendants())]
+        for signal_number in (signal.SIGSTOP, signal.SIGKILL):  # so that none reacts to the death of another
+            for process in processes if victims == "all" else processes[:1]:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.send_signal(signal_number)
+        cluster.wait_for_exit()
+        assert not [path for path in directory.iterdir() if path.exists()]
+        shutil.rmtree(directory)
+
+
 def test_two_deaths_in_a_row(socket_dir: Path) -> None:
     """The second rank dies after the first one's segment is gone, so it must have stored the blocks again."""
     with Cluster(socket_dir / "run", "--data-parallel-size", "3") as cluster:
 
         def kill_both() -> None:
-            open_files = {Path(file.path) for file in psutil.Process(cluster.pid(1)).open_files()}
-            (first,) = segments(cluster) & open_files
+            (victim,) = (row for row in cluster.health()["ranks"] if row["rank"] == 1)
+            first = segment_path(pool_dir(cluster), victim["incarnation"])
             cluster.kill(1)
             cluster.wait_for(lambda: moved_tokens(cluster)["restored"])
             (new_owner,) = cluster.wait_for(
