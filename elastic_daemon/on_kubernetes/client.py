@@ -32,6 +32,7 @@ except ImportError as error:
 
 TIMEOUT_S = 2.0
 SUCCESSOR_ANNOTATION = "elastic-daemon/successor"
+MODEL_ANNOTATION = "elastic-daemon/model"
 
 
 class ApiFailure(ElasticError):
@@ -84,8 +85,8 @@ class KubernetesClient:
     async def write_lease(self, name: str, lease: Lease) -> Lease:
         """Create the Lease, or replace the version that was last read. Raise status 409 if another write came first."""
         metadata = self._last_read.metadata or meta_v1.ObjectMeta(name=name)  # keeps the labels and owners of others
-        others = {key: value for key, value in (metadata.annotations or {}).items() if key != SUCCESSOR_ANNOTATION}
-        annotations = others | ({} if lease.successor is None else {SUCCESSOR_ANNOTATION: lease.successor})
+        ours = {SUCCESSOR_ANNOTATION: lease.successor, MODEL_ANNOTATION: lease.model}
+        annotations = {key: value for key, value in ((metadata.annotations or {}) | ours).items() if value is not None}
         previous = self._last_read.spec or coordination_v1.LeaseSpec()
         now = datetime.now(UTC)
         now = now.replace(microsecond=now.microsecond or 1)  # the API requires a fraction, and a zero is not written
@@ -157,6 +158,7 @@ def _to_lease(resource: Any) -> Lease:
         term=spec.leaseTransitions or 0,
         duration_s=spec.leaseDurationSeconds or LEASE_DURATION_S,
         successor=(metadata.annotations or {}).get(SUCCESSOR_ANNOTATION),
+        model=(metadata.annotations or {}).get(MODEL_ANNOTATION),
     )
 
 

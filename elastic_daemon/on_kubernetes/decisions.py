@@ -22,7 +22,10 @@ MAX_COUNTED_GAP_S = 1.5
 
 @dataclass(frozen=True)
 class Lease:
-    """The Lease object. Without a `uid` it does not exist. `successor` is the pod that a handover goes to."""
+    """The Lease object. Without a `uid` it does not exist. `successor` is the pod that a handover goes to.
+
+    `model` is what the ranks serve, from `describe_model`.
+    """
 
     uid: str | None = None
     version: str | None = None
@@ -30,6 +33,7 @@ class Lease:
     term: int = 0
     duration_s: int = LEASE_DURATION_S
     successor: str | None = None
+    model: str | None = None
 
 
 @dataclass(frozen=True)
@@ -81,6 +85,19 @@ def get_pod_name(identity: str) -> str:
     return identity.partition("_")[0]
 
 
+def describe_model(config: str, commit: str) -> str:
+    return f"{config}@{commit}"
+
+
+def get_served_commit(config: str, lease: Lease, pods: Sequence[Pod]) -> str:
+    """Return the Hugging Face commit that ranks with the digest `config` serve, or "" if it is unknown.
+
+    A Lease outlives its deployment, so it counts only while a pod remains that one of its leaders has seen.
+    """
+    served_config, _, commit = (lease.model or "").partition("@")
+    return commit if served_config == config and any(pod.term for pod in pods) else ""
+
+
 def observe(previous: Observation | None, lease: Lease, now: float) -> Observation:
     if previous is None or previous.lease != lease:
         return Observation(lease, now, 0.0)
@@ -105,7 +122,7 @@ def campaign(identity: str, seen: Observation, pods: Sequence[Pod], highest_term
         wait_s = lease.duration_s + (SUCCESSOR_PRIORITY_S if yields else 0)
     if seen.unchanged_s < wait_s:
         return None
-    return Lease(lease.uid, lease.version, identity, highest_term + 1)
+    return Lease(lease.uid, lease.version, identity, highest_term + 1, model=lease.model)
 
 
 def get_deposition_reason(identity: str, term: int, lease: Lease, highest_term: int) -> str | None:

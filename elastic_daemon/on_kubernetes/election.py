@@ -23,6 +23,16 @@ HANDOVER_TIMEOUT_S = 3.0
 """How long `redirect_clients` and `release` keep trying."""
 
 
+async def read_served_commit(lease: str, config: str) -> str:
+    """Return `decisions.get_served_commit`, or "" if the API server is away."""
+    async with contextlib.aclosing(KubernetesClient()) as client:
+        try:
+            pods = await client.list_pods(f"{LEASE_LABEL}={lease}")
+            return decisions.get_served_commit(config, await client.read_lease(lease), pods)
+        except ApiFailure:  # the agents name the commit too, after the election
+            return ""
+
+
 class LeaderElection:
     def __init__(
         self,
@@ -40,6 +50,7 @@ class LeaderElection:
         self._pod = pod or get_own_pod_name()
         self._identity = decisions.make_identity(self._pod, holder)
         self._client = client or KubernetesClient()
+        self.model: str | None = None  # for the Lease, once this head commands ranks
         self._leadership = resume
         self._deposition_reason: str | None = None
         self._highest_term = 0
@@ -162,7 +173,8 @@ class LeaderElection:
         successor = lease.successor if lease.holder == self._identity else self._clients_pod
         if pods is not None and (self._redirecting or successor is not None):
             successor = decisions.choose_successor(self._pod, pods, successor)
-        return await self._client.write_lease(self._name, decisions.renew(self._identity, term, lease, successor))
+        renewed = decisions.renew(self._identity, term, lease, successor)
+        return await self._client.write_lease(self._name, replace(renewed, model=self.model or lease.model))
 
     async def _free_lease(self) -> None:
         lease = await self._read_lease(())

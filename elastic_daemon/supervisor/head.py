@@ -13,10 +13,12 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.head_failover import Adoption, HeadInfo, ReplicatedState, make_portable
 from elastic_daemon.multinode.head_hub import write_head_file
 from elastic_daemon.multinode.health_server import HealthServer
+from elastic_daemon.on_kubernetes.decisions import describe_model
 from elastic_daemon.settings.schema import AutoscaleMode, Settings
-from elastic_daemon.supervisor.nodes import JoinRequirements, WorkerNodes, get_daemon_id
+from elastic_daemon.supervisor.nodes import JoinRequirements, WorkerNodes, digest_config, get_daemon_id
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.rank_messages import Rendezvous
+from elastic_daemon.wire.zygote_messages import Configure
 
 if TYPE_CHECKING:
     from elastic_daemon.on_kubernetes.election import LeaderElection
@@ -45,7 +47,7 @@ class Head:
         self.saved_state: HeadSnapshot | None = None  # set once this head leads
         self._election: LeaderElection | None = None
         self._unready_reason: str | None = "the head node is starting"
-        self._config_digest = ""
+        self._config_digest = self._commit = ""
         self._jobs = BackgroundTasks(on_error)
 
     async def start(self, saved_state: HeadSnapshot | None) -> None:
@@ -63,9 +65,18 @@ class Head:
         if saved_state is not None and settings.leader_lease is not None:
             self._campaign(settings.leader_lease, (saved_state.info.lease, saved_state.info.term))
 
+    async def find_served_commit(self, configure: Configure) -> str:
+        """Return the leader's Hugging Face commit, or "". A standby that starts with it can take over at once."""
+        if self._settings.leader_lease is None:
+            return ""
+        from elastic_daemon.on_kubernetes.election import read_served_commit
+
+        return await read_served_commit(self._settings.leader_lease, digest_config(configure))
+
     async def lead(self, requirements: JoinRequirements, scratch: Path, store: Rendezvous) -> None:
         """Wait to be elected, if there is an election, and then let worker nodes join."""
         self._unready_reason, self._config_digest = None, requirements.config_digest
+        self._commit = requirements.commit
         is_new = self.saved_state is None
         if self.saved_state is None:
             lease = self._settings.leader_lease
@@ -78,6 +89,10 @@ class Head:
 
             self._jobs.spawn(maintain_deletion_costs(workers, lambda: tuple(self._nodes.rank_nodes.values())))
 
+    def change_commit(self, requirements: JoinRequirements) -> None:
+        self._commit = requirements.commit
+        self._nodes.change_commit(requirements)
+
     async def adopt_ranks(self, min_ranks: int) -> Adoption | None:
         assert self.saved_state is not None
         if (adoption := await self._nodes.adopt_ranks(min_ranks)) is not None:
@@ -89,7 +104,10 @@ class Head:
     def replicate(self, snapshot: p.ControllerSnapshot, barred: Mapping[str, str]) -> None:
         if (head := self.saved_state) is not None:
             version = head.lineage, head.generation, time.monotonic_ns()  # it keeps rising in the next supervisor
-            self._nodes.replicate(ReplicatedState(self._config_digest, *version, make_portable(snapshot), dict(barred)))
+            state = make_portable(snapshot), dict(barred), self._commit
+            self._nodes.replicate(ReplicatedState(self._config_digest, *version, *state))
+            if self._election is not None:
+                self._election.model = describe_model(self._config_digest, self._commit)
 
     async def redirect_clients(self) -> bool:
         """Send new clients to a standby head, and return False if there is none."""

@@ -100,9 +100,19 @@ class JoinRequirements:
 
     @property
     def config_digest(self) -> str:
-        """A head can adopt the ranks of another one with the same digest."""
-        configure = replace(self.configure, stall_timeout_s=0.0)
-        return hashlib.sha256(encode(configure) + self.model_digest.encode()).hexdigest()[:16]
+        """A head can adopt the ranks of another one with the same digest, once it has configured their `commit`."""
+        return digest_config(self.configure, "" if self.commit else self.model_digest)
+
+    @property
+    def commit(self) -> str:
+        """The commit of a Hugging Face model, or "" for a directory."""
+        return self.configure.commit
+
+
+def digest_config(configure: Configure, files_digest: str = "") -> str:
+    """Without `files_digest`, this is the `config_digest` of a Hugging Face model, which the arguments name."""
+    configure = replace(configure, stall_timeout_s=0.0, commit="")
+    return hashlib.sha256(encode(configure) + files_digest.encode()).hexdigest()[:16]
 
 
 @dataclass
@@ -136,6 +146,7 @@ class WorkerNodes:
         self._shutdown_deadline: float | None = None
         self._changed = asyncio.Event()
         self._may_adopt = False
+        self._replaced_commit: str | None = None  # that this head resolved, before it took that of running ranks
         self._adopted_nodes: frozenset[str] = frozenset()
         self._state: ReplicatedState | None = None
         self.unready_reason: Callable[[str], str | None] = lambda _node: "the head node is starting"
@@ -159,6 +170,21 @@ class WorkerNodes:
         for node in self._nodes.values():
             self._admit(node, requirements)
 
+    def change_commit(self, requirements: JoinRequirements) -> None:
+        """Require another commit, before `adopt_ranks`. Nodes that were given the earlier one join again."""
+        assert self._requirements is not None
+        self._replaced_commit, self._requirements = self._requirements.commit, requirements
+        for node in self._nodes.values():
+            if node.offer is None:
+                node.ready, node.model_info = False, None
+                self._admit(node, requirements)
+        self._on_gpus_changed()
+
+    @property
+    def offered_commit(self) -> str | None:
+        """The commit that the ranks of an earlier head serve, or None if there are none to adopt."""
+        return None if (plan := self._plan_adoption()) is None else plan.state.commit
+
     async def wait_for_capacity(self, ranks: int, timeout_s: float) -> None:
         """Wait until worker nodes can run `ranks` ranks, or offer running ones. Downloads restart the timeout."""
         started = asyncio.get_running_loop().time()
@@ -171,7 +197,8 @@ class WorkerNodes:
 
     @property
     def _capacity(self) -> int:
-        return sum(self._rank_capacity(node) for node in self._nodes.values() if node.ready)
+        usable = (node for node in self._nodes.values() if node.ready or (node.offer and not node.offer.ranks))
+        return sum(map(self._rank_capacity, usable))
 
     def _plan_adoption(self) -> Adoption | None:
         return plan_adoption({name: node.offer for name, node in self._nodes.items() if node.offer is not None})
@@ -188,7 +215,8 @@ class WorkerNodes:
                     self._changed.clear()
                     await self._changed.wait()
         self._may_adopt = False
-        if (adoption := self._plan_adoption()) is not None:
+        adoption = self._plan_adoption() if self.offered_commit == self._requirements.commit else None
+        if adoption is not None:
             self.expected_ranks, self._adopted_nodes = adoption.ranks, adoption.nodes
         for node in self._nodes.values():
             if node.offer is not None:
@@ -344,11 +372,14 @@ class WorkerNodes:
         self._changed.set()
         state = m.STATE_DECODER.decode(hello.state.encode()) if hello.state else None
         same_config = state is not None and state.config == requirements.config_digest
-        if state is not None and same_config and hello.ranks and self._may_adopt:
+        same_commit = state is not None and state.commit == requirements.commit
+        # A spare with another commit waits too, or it would download one that this head may not keep.
+        if state is not None and same_config and (hello.ranks or not same_commit) and self._may_adopt:
             node.offer = NodeReport(state, frozenset((rank.rank, rank.incarnation) for rank in hello.ranks))
             return
         offer, node.offer = node.offer, None
-        adopt = same_config and (not hello.ranks or (offer is not None and hello.host in self._adopted_nodes))
+        is_adopted = offer is not None and hello.host in self._adopted_nodes
+        adopt = same_config and same_commit and (not hello.ranks or is_adopted)
         node.peer.send(m.JoinConfig(requirements.daemon_id, requirements.configure, adopt, requirements.head_timeout_s))
         if hello.life != requirements.daemon_id and not adopt:
             return  # its ranks belong to an earlier daemon, and the agent kills them
@@ -453,6 +484,8 @@ class WorkerNodes:
 
     def _on_ready(self, name: str, node: _Node, model_info: ModelInfo, model_digest: str) -> None:
         assert self._requirements is not None
+        if model_info.commit == self._replaced_commit:
+            return  # the node reports again after the second `JoinConfig`
         same_model = model_info == self._requirements.model_info
         # Compare the config before the digest, because a different software version also changes the digest.
         if same_model and (reason := _config_mismatch(self._requirements.model_info, model_info, "the head node")):

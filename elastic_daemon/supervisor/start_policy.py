@@ -44,12 +44,15 @@ def make_configure_request(settings: Settings) -> Configure:
     )
 
 
-async def configure_model(zygote: ZygoteClient, settings: Settings, events: EventLog) -> StartupConfig:
-    """Have vLLM validate the flags and the model, and choose the initial number of ranks. Raise ElasticError."""
+async def configure_model(zygote: ZygoteClient, settings: Settings, events: EventLog, commit: str) -> StartupConfig:
+    """Have vLLM validate the flags and the model, and choose the initial number of ranks. Raise ElasticError.
+
+    `commit` pins a Hugging Face model, unless it is empty.
+    """
     warn_if_oom_kills_cgroup()
     warn_if_no_home()
     started = time.monotonic()
-    model_info = await zygote.call(make_configure_request(settings), ModelInfo)
+    model_info = await zygote.call(replace(make_configure_request(settings), commit=commit), ModelInfo)
     settings.check_autoscale_slots(model_info.experts, model_info.slots)
     fields = {
         "model": model_info.model,

@@ -38,7 +38,14 @@ from elastic_daemon.watchdog_link.gpus import VISIBLE_DEVICES_ENV
 from elastic_daemon.watchdog_link.link import WatchdogLink
 from elastic_daemon.wire.master_messages import UsePlainPath
 from elastic_daemon.wire.rank_messages import Rendezvous
-from elastic_daemon.wire.zygote_messages import AccessResult, CheckAccess, ChildInfo, GetModelDigest, ModelDigest
+from elastic_daemon.wire.zygote_messages import (
+    AccessResult,
+    CheckAccess,
+    ChildInfo,
+    GetModelDigest,
+    ModelDigest,
+    ModelInfo,
+)
 
 log = structlog.get_logger(__name__)
 
@@ -80,11 +87,12 @@ class Startup:
             await self.master.check_runtime_dir()  # which also restores the link to the pool
             await self.kv_pool.configure(config.model_info, self.watchdog.uuids)
         if self.get_settings().hosts_listen is not None:
-            await self._accept_nodes(store.address, config, predecessor)
+            config = await self._accept_nodes(store.address, config, predecessor)
         return store, config
 
     async def _configure(self) -> StartupConfig:
-        config = await configure_model(self.zygote, self.get_settings(), self.events)
+        commit = await self.head.find_served_commit(make_configure_request(self.get_settings()))
+        config = await configure_model(self.zygote, self.get_settings(), self.events, commit)
         if not (await self.zygote.call(CheckAccess(str(self.runtime.stable_path)), AccessResult)).accessible:
             self.runtime.use_plain_path()
             self.master.send(UsePlainPath())
@@ -98,17 +106,16 @@ class Startup:
 
     async def _accept_nodes(
         self, store: Rendezvous, config: StartupConfig, predecessor: SupervisorSnapshot | None
-    ) -> None:
+    ) -> StartupConfig:
         """Let worker nodes join. On the first start, wait until they offer an earlier head's ranks, or can run the
-        ranks that do not fit locally."""
+        ranks that do not fit locally. Return `config`, or that of the commit which those ranks serve."""
         settings, model_info = self.get_settings(), config.model_info
-        digest = (await self.zygote.call(GetModelDigest(), ModelDigest)).digest
-        configure = replace(make_configure_request(settings), commit=model_info.commit)  # the model's branch may move
-        requirements = JoinRequirements(get_daemon_id(), configure, model_info, digest, settings.head_timeout)
+        requirements = await self._make_requirements(model_info)
         if settings.device is Device.CUDA:
             self.nodes.ranks_per_gpu = settings.ranks_per_gpu
         if predecessor is not None:
-            return await self.head.lead(requirements, self.runtime.scratch, store)
+            await self.head.lead(requirements, self.runtime.scratch, store)
+            return config
         missing = settings.data_parallel_size - self._local_rank_capacity(model_info.tp_size)
         self.nodes.add_remote_gpus(p.GpusSeen(tuple(p.GpuSeen(gpu, True) for gpu in self.watchdog.uuids or ())))
         if settings.leader_lease is not None:
@@ -125,7 +132,29 @@ class Startup:
             timer.cancel()
         else:  # only to let agents offer their ranks
             await self.nodes.wait_for_capacity(settings.effective_max_ranks, SLOW_SEARCH_INTERVAL_S * 1.5)
+        if (commit := self.nodes.offered_commit) and commit != model_info.commit:
+            config = await self._change_commit(commit, model_info.commit)
         self.adoption = await self.head.adopt_ranks(config.min_ranks)
+        return config
+
+    async def _make_requirements(self, model_info: ModelInfo) -> JoinRequirements:
+        settings = self.get_settings()
+        digest = (await self.zygote.call(GetModelDigest(), ModelDigest)).digest
+        configure = replace(make_configure_request(settings), commit=model_info.commit)  # the model's branch may move
+        return JoinRequirements(get_daemon_id(), configure, model_info, digest, settings.head_timeout)
+
+    async def _change_commit(self, commit: str, resolved: str) -> StartupConfig:
+        """Configure the model again, as running ranks have it. An error ends this head, and leaves them running."""
+        self.report_progress(f"configuring commit {commit}, which the running ranks serve")
+        self.events.record("commit_kept", {"commit": commit, "resolved": resolved})
+        config = await configure_model(self.zygote, self.get_settings(), self.events, commit)
+        await self.kv_pool.configure(config.model_info, self.watchdog.uuids)
+        if self.processes.has_frontend:  # a standby's, with the other commit's tokenizer and configuration
+            await self.pending_events.discard_frontend(self.processes.kill_frontend)
+            await self.launcher.start_frontend()
+            await self.pending_events.wait_for_frontend()
+        self.head.change_commit(await self._make_requirements(config.model_info))
+        return config
 
     async def _stand_by(self) -> None:
         """Start the front end before the election, so that a failover does not wait for it."""

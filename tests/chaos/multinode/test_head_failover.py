@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import signal
 from pathlib import Path
@@ -15,10 +16,12 @@ import pytest
 
 from bench.lib.log_errors import find_logged_errors
 from bench.lib.ports import find_free_ports
+from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.e2e.agent import Agent
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output, log_records, under_load
 from tests.e2e.service_manager import wait_until
 from tests.support.certificates import make_hosts_key
+from tests.support.hub_mirror import HubMirror
 from tests.support.kubernetes_api import FakeApiServer
 from tests.support.service_proxy import ServiceProxy
 
@@ -35,16 +38,16 @@ class Deployment(contextlib.ExitStack):
         self.free_ports = iter(range(first + 2, first + 8))
         self.agents = []
 
-    def start_agents(self, head: str) -> None:
+    def start_agents(self, head: str, env=None, warm: bool = True) -> None:
         for name, port in self.health_ports.items():
             command = ("agent", head, "--name", name, "--ranks", "2", "--health-port", str(port))
-            self.agents.append(agent := Agent(self.directory, self.key, name, head, None, *command))
+            self.agents.append(agent := Agent(self.directory, self.key, name, head, env, *command, warm=warm))
             self.callback(agent.process.kill)
 
-    def start_head(self, name: str, port: int, *flags: str, env=None) -> Cluster:
+    def start_head(self, name: str, port: int, *flags: str, **options) -> Cluster:
         nodes = ("--hosts-listen", f"127.0.0.1:{port}", "--hosts-key", str(self.key), "--survive-hosts", "1")
         ranks = ("--data-parallel-size", "4", "--local-ranks", "0", "--ranks-per-host", "2", "--restore", "auto")
-        head = Cluster(self.directory / name, *nodes, *ranks, *flags, env=env, free_port="--port" not in flags)
+        head = Cluster(self.directory / name, *nodes, *ranks, *flags, free_port="--port" not in flags, **options)
         self.push(head.__exit__)
         return head
 
@@ -176,4 +179,42 @@ def test_standby_heads_take_over_from_a_stopping_and_a_frozen_leader(socket_dir)
         assert (rank_pids(third), third.health()["epoch"]) == (pids, epoch)
         for agent in deployment.agents:
             assert [found["term"] for found in log_records(agent.log.read_text(), "head_found")] == [1, 2, 3]
+        deployment.assert_no_agent_errors()
+
+
+def test_heads_keep_the_commit_that_the_ranks_serve(socket_dir):
+    """One standby finds it in the Lease. The other starts without the API server, and learns it from the agents."""
+    with HubMirror() as mirror, FakeApiServer(socket_dir) as api, Deployment(socket_dir) as deployment:
+        served = mirror.publish("acme/moe", BUNDLED_MODEL)
+        ports = {name: next(deployment.free_ports) for name in "abc"}
+
+        def start_head(name: str) -> Cluster:
+            model = ("--model", "acme/moe", "--served-model-name", "tiny-moe", "--dtype", "float32")
+            flags = (*model, "--leader-lease", "moe", "--port", str(next(deployment.free_ports)))
+            env = api.add_head(name, "moe") | mirror.environment(socket_dir / f"hf-{name}")
+            return deployment.start_head(name, ports[name], *flags, env=env, warm=False)
+
+        def hand_over(leader: Cluster, name: str) -> Cluster:
+            standby = start_head(name)
+            wait_until(lambda: standby.logged("standing_by"), START_TIMEOUT_S, "the standby is ready")
+            api.unreachable.discard(name)
+            leader.process.terminate()
+            standby.wait_until_ok(START_TIMEOUT_S)
+            assert rank_pids(standby) == pids
+            assert_correct_output(standby)
+            return standby
+
+        service = ServiceProxy(lambda: next((ports[pod] for pod in api.labelled("elastic-daemon/leader")), None))
+        deployment.enter_context(contextlib.closing(service))
+        deployment.start_agents(service.address, mirror.environment(socket_dir / "hf-agents"), warm=False)
+        first = start_head("a").__enter__()
+        pids = rank_pids(first)
+        config = json.loads((BUNDLED_MODEL / "config.json").read_text()) | {"max_position_embeddings": 8}
+        newer = mirror.publish("acme/moe", BUNDLED_MODEL, {"config.json": json.dumps(config).encode()})
+
+        second = hand_over(first, "b")
+        assert not [path for path in mirror.requests if newer in path]
+        api.unreachable.add("c")
+        third = hand_over(second, "c")
+        assert [(kept["commit"], kept["resolved"]) for kept in third.logged("commit_kept")] == [(served, newer)]
         deployment.assert_no_agent_errors()

@@ -343,6 +343,7 @@ async def test_waiting_for_nodes_restarts_the_startup_timeout() -> None:
     settings, report_progress = SettingsSources(TWO_NODES, environ={}).load().settings, Mock()
     links: dict[str, Any] = {field.name: AsyncMock() for field in fields(Startup) if field.init}
     links |= {"events": EventLog(), "watchdog": Mock(uuids=()), "nodes": Mock(wait_for_capacity=AsyncMock())}
+    links["nodes"].offered_commit = None
     startup = Startup(**links | {"get_settings": lambda: settings, "report_progress": report_progress})
     await startup._accept_nodes(Mock(), Mock(model_info=MODEL_INFO), None)
     (call,) = report_progress.call_args_list
@@ -438,11 +439,13 @@ def test_workers_must_match_each_other_where_the_head_has_no_value(harness: Harn
     assert [isinstance(agent.sent[-1], m.JoinRejected) for agent in agents] == [True, False, True]
 
 
-def offering(name: str, *ranks: int, config: str = REQUIREMENTS.config_digest, lineage: str = "old") -> FakeAgent:
+def offering(
+    name: str, *ranks: int, config: str = REQUIREMENTS.config_digest, lineage: str = "old", commit: str = ""
+) -> FakeAgent:
     """Return an agent of a dead head, which had rank 0 on node b and rank 1 on node c."""
     saved = tuple(p.RankSnapshot(rank, rank + 5, 1, (f"cpu-0@{node}",), True) for rank, node in enumerate("bc"))
     snapshot = p.ControllerSnapshot(3, 6, saved, {}, (0, 1), {}, (), True, 1, None, True, None, None)
-    state = encode(ReplicatedState(config, lineage, 0, 1, snapshot, {})).decode()
+    state = encode(ReplicatedState(config, lineage, 0, 1, snapshot, {}, commit)).decode()
     return FakeAgent(name, *(m.RemoteRank(rank, rank + 5, (90 + rank,)) for rank in ranks), life="old", state=state)
 
 
@@ -481,6 +484,40 @@ async def test_ranks_that_a_new_head_does_not_adopt(new_head: WorkerNodes, why: 
         new_head.on_connect(other)
     assert list(new_head.pids) == [(0, 5)]
     assert is_adopted(other) is (why == "exited")  # otherwise its agent kills the rank
+
+
+def at_commit(commit: str) -> JoinRequirements:
+    configure, model_info = replace(REQUIREMENTS.configure, commit=commit), replace(MODEL_INFO, commit=commit)
+    return JoinRequirements("life", configure, model_info, f"acme/moe {commit}")
+
+
+def commits_sent(agent: FakeAgent) -> list[str]:
+    return [message.configure.commit for message in agent.sent if isinstance(message, m.JoinConfig)]
+
+
+async def test_new_head_takes_the_commit_of_running_ranks(new_head: WorkerNodes) -> None:
+    newer, served = at_commit("newer"), at_commit("served")
+    new_head.accept_joins(newer, may_adopt=True)
+    state = {"config": served.config_digest, "commit": "served"}
+    spare, running, fresh = offering("spare", **state), offering("b", 0, **state), FakeAgent("fresh")
+    for agent in (spare, running, fresh):
+        new_head.on_connect(agent)
+    assert new_head.offered_commit == "served"
+
+    new_head.change_commit(served)
+    for reported in (newer, served):
+        new_head.on_message(fresh, m.AgentReady(reported.model_info, reported.model_digest, ()))
+    assert (await new_head.adopt_ranks(min_ranks=1)).ranks == {(0, 5): "b"}
+    assert list(map(commits_sent, (spare, running, fresh))) == [["served"], ["served"], ["newer", "served"]]
+    assert is_adopted(running) and is_adopted(spare)
+    assert [type(one) for one in fresh.sent if isinstance(one, m.JoinAccepted | m.JoinRejected)] == [m.JoinAccepted]
+
+
+async def test_ranks_of_another_commit_are_never_adopted(new_head: WorkerNodes) -> None:
+    new_head.accept_joins(newer := at_commit("newer"), may_adopt=True)
+    new_head.on_connect(running := offering("b", 0, config=newer.config_digest, commit="served"))
+    assert await new_head.adopt_ranks(min_ranks=1) is None
+    assert not is_adopted(running) and not new_head.pids
 
 
 def test_node_that_left_without_ranks_is_not_lost(harness: Harness) -> None:
