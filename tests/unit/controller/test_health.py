@@ -166,7 +166,7 @@ def test_local_url(host: str, url: str) -> None:
 def test_ranks() -> None:
     active, excluded = view().to_json()["ranks"]
     keys = {"rank", "state", "host", "gpu", "gpus", "pids", "since", "reason", "in_flight", "integrity"}
-    assert active.keys() == keys
+    assert active.keys() == keys | {"integrity_error"}
     assert (active["rank"], active["state"], active["pids"], active["in_flight"]) == (0, "active", [4711, 4713], 5)
     assert datetime.fromisoformat(active["since"]).timestamp() == 1_700_000_100.0
     assert active["reason"] is None
