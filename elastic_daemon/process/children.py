@@ -105,7 +105,8 @@ class ChildProcesses:
         return lambda child: self._tasks.spawn(self._handle_rank_exit(identity, child))
 
     def _on_frontend_pidfd(self, child: ChildProcess) -> None:
-        self._tasks.spawn(self._handle_frontend_exit(child))
+        if child is self._frontend:  # otherwise it was discarded
+            self._tasks.spawn(self._handle_frontend_exit(child))
 
     async def fork_rank(self, request: ForkRank) -> None:
         """Fork a rank. Raise ElasticError if the zygote cannot."""
@@ -138,6 +139,14 @@ class ChildProcesses:
     async def fork_frontend(self, request: ForkFrontend) -> None:
         """Fork the front end. Raise ElasticError if the zygote cannot."""
         self._frontend = await self._zygote.fork(request, self._on_frontend_pidfd)
+
+    async def discard_frontend(self) -> None:
+        """End a front end that has not served yet, without any callback."""
+        child, self._frontend = self._frontend, None
+        if child is not None:
+            child.kill()
+            await child.exited.wait()
+            await self._zygote.reap(child)
 
     def kill_frontend(self) -> None:
         if self._frontend is not None:

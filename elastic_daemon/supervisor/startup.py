@@ -150,7 +150,8 @@ class Startup:
         config = await configure_model(self.zygote, self.get_settings(), self.events, commit)
         await self.kv_pool.configure(config.model_info, self.watchdog.uuids)
         if self.processes.has_frontend:  # a standby's, with the other commit's tokenizer and configuration
-            await self.pending_events.discard_frontend(self.processes.kill_frontend)
+            await self.processes.discard_frontend()
+            self.pending_events.forget_frontend()
             await self.launcher.start_frontend()
             await self.pending_events.wait_for_frontend()
         self.head.change_commit(await self._make_requirements(config.model_info))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import pickle
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from pathlib import Path
@@ -79,7 +79,6 @@ class PendingEvents:
     def __init__(self) -> None:
         self._events: list[p.Event] = []
         self._added = asyncio.Event()
-        self.expects_frontend_exit = False
 
     def add(self, event: p.Event) -> None:
         if isinstance(event, p.LoadSampled):  # it would be stale
@@ -100,15 +99,8 @@ class PendingEvents:
             self._added.clear()
             await self._added.wait()
 
-    async def discard_frontend(self, kill: Callable[[], None]) -> None:
-        """End a front end that has not served yet, so that the controller never learns of it."""
-        self.expects_frontend_exit = True
-        kill()
-        while not any(isinstance(event, p.FrontendExited) for event in self._events):
-            self._added.clear()
-            await self._added.wait()
-        self._events = [event for event in self._events if not isinstance(event, p.FrontendReady | p.FrontendExited)]
-        self.expects_frontend_exit = False
+    def forget_frontend(self) -> None:
+        self._events = [event for event in self._events if not isinstance(event, p.FrontendReady)]
 
     async def wait_for_reconnect(self, ranks: Collection[p.Identity], has_frontend: bool) -> None:
         """Wait until `ranks` and the front end, if any, report ready, for at most `RECONNECT_TIMEOUT_S`."""
