@@ -65,7 +65,7 @@ class Controller:
         self.enforcer = VerdictEnforcer(core, suspects, capacity, self.coordinator, self.faults, self.planned)
         self.operations = OperationManager(core, shutdown, experts, capacity, self.coordinator, self.planned)
         self.corruption = CorruptionHandler(core, shutdown, experts, suspects, capacity, self.coordinator, self.planned)
-        self.checks = IntegrityChecks(core, suspects, capacity, self.corruption)
+        self.checks = IntegrityChecks(core, suspects, capacity, self.corruption, self.planned)
         self.reporter = StatusReporter(core, frontend, experts, suspects, capacity, self.coordinator, self.transfers)
         self.node_drains = NodeDrains(core, shutdown, capacity, self.coordinator, self.planned)
         self.replacer = replacer = NodeReplacer(core, capacity)
@@ -208,6 +208,7 @@ class Controller:
         self.planned.schedule_grow()
         self.corruption.advance()
         self.checks.advance()
+        self.planned.advance()  # a check that no rank can run has ended at once
         if core.phase is Phase.SERVING:
             self.respread.schedule_respread()
         if core.phase in STEPPING_PHASES:
@@ -413,6 +414,8 @@ class Controller:
             self.respread.retry_host_copies()
         if ranks := due(Deadline.KV_TRANSFER, now):
             self.transfers.on_timeout(ranks)
+        if due(Deadline.DEPARTURE_CHECK, now):
+            self.planned.on_check_ended()
         if due(Deadline.DEPARTURE, now):
             self.planned.on_departure_timeout()
         if due(Deadline.OPERATION, now):

@@ -99,6 +99,7 @@ class CorruptionHandler:
         for finding in findings:
             if finding.record.state in MEMBER_STATES:  # other ranks have not contributed to any step
                 core.cache_generation += 1
+                core.steps.on_caches_dropped(core.epoch)
             action, others = self._record(finding)
             if action is Repair.RELOAD:
                 reloads.append(f"rank {finding.record.rank}: {finding.reason}")

@@ -46,6 +46,7 @@ class Deadline(StrEnum):
     HOST_COPY_RETRY = "copies of experts in host memory"
     KV_TRANSFER = "KV blocks to reach another node"
     DEPARTURE = "ranks to drain"
+    DEPARTURE_CHECK = "the integrity check before ranks leave"
     NODE_REPLACEMENT = "the delay before evicting a node"
     OPERATION = "the operation"
     HOLD = "the hold timeout"

@@ -8,10 +8,11 @@ volume.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.doubted_steps import first_step, merge_spans
 from elastic_daemon.controller.gpu_pool import gpu_node
 
 
@@ -128,9 +129,11 @@ def plan_adoption(reports: Mapping[str, NodeReport]) -> Adoption | None:
         if number not in saved or (saved[number].incarnation, saved[number].gpus) != (rank.incarnation, rank.gpus):
             saved[number] = replace(rank, newcomer=True)
     taken = {gpu for rank, _ in best.values() for gpu in rank.gpus}
+    epoch = max(state.controller.epoch for state in states)
     merged = replace(
         snapshot,
-        epoch=max(state.controller.epoch for state in states),
+        epoch=epoch,
+        doubted_steps=_merge_doubts([state.controller for state in states], saved.values(), epoch),
         incarnation=max(state.controller.incarnation for state in states),
         cache_generation=max(state.controller.cache_generation for state in states),
         ranks=tuple(
@@ -148,6 +151,14 @@ def plan_adoption(reports: Mapping[str, NodeReport]) -> Adoption | None:
         frozenset(used_nodes - reports.keys() - {""}),
     )
     return adoption if best else None
+
+
+def _merge_doubts(snapshots: Sequence[p.ControllerSnapshot], kept: Iterable[p.RankSnapshot], epoch: int) -> p.StepSpans:
+    """Doubt what any of the snapshots doubts, and the unchecked steps of the ranks that the merged one omits."""
+    incarnations = {rank.incarnation for rank in kept}
+    omitted = [rank for snapshot in snapshots for rank in snapshot.ranks if rank.incarnation not in incarnations]
+    spans = [(rank.checked_steps, first_step(epoch + 1)) for rank in omitted if rank.checked_steps is not None]
+    return merge_spans((*spans, *(span for snapshot in snapshots for span in snapshot.doubted_steps)))
 
 
 def _node_of(gpus: tuple[str, ...]) -> str:

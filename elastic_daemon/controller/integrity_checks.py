@@ -1,7 +1,8 @@
 """Integrity checks of the whole group, and the comparison of the ranks' audit results.
 
-Ranks check themselves all the time. All members check at once when the front end has seen non-finite logits, or when
-an audit result deviates. Changed weights end such a check with a new epoch, and it starts again after the repair.
+Ranks check themselves all the time. All members check at once when the front end has seen non-finite logits, when
+an audit result deviates, and before a planned leave. Changed weights end such a check with a new epoch, and it starts
+again after the repair.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from elastic_daemon.controller.capacity import CapacityManager
 from elastic_daemon.controller.corruption import CorruptionHandler, Finding
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.membership import MEMBER_STATES, RankRecord
+from elastic_daemon.controller.planned_changes import PlannedChanges
 from elastic_daemon.controller.state import ControllerState, Phase
 from elastic_daemon.controller.verdicts import SuspectTracker
 
@@ -37,6 +39,7 @@ class _GroupCheck:
     waiting: set[int]
     audits: dict[int, Audits] = field(default_factory=dict)
     resend_s: float = RESEND_S
+    for_departure: bool = False
 
 
 @dataclass
@@ -47,6 +50,7 @@ class IntegrityChecks:
     _suspects: SuspectTracker
     _capacity: CapacityManager
     _corruption: CorruptionHandler
+    _planned: PlannedChanges
 
     def __post_init__(self) -> None:
         self._last_checks: dict[p.Identity, tuple[float, float]] = {}  # (period, time)
@@ -89,6 +93,8 @@ class IntegrityChecks:
         if record.state not in MEMBER_STATES:
             return
         self._compare(record.identity, event.audits)
+        if record.identity not in self._deviating:
+            core.steps.on_clean_check(record.identity, event.step, core.now)
         if check is not None and event.serial == check.serial and event.epoch == check.epoch == core.epoch:
             pause_s = max(event.seconds * (1 / MAX_TIME_SHARE - 1), MIN_INTERVAL_S)
             self._not_before = max(self._not_before, core.now + pause_s)
@@ -129,14 +135,15 @@ class IntegrityChecks:
             return
         deadlines.clear(Deadline.CHECK, Deadline.CHECK_START)
         # New members may settle an inconclusive vote.
-        is_needed = self._request is not None or (self._deviating and self._voted_in != core.epoch)
+        is_leaving = self._planned.awaits_check
+        is_needed = is_leaving or self._request is not None or (self._deviating and self._voted_in != core.epoch)
         if not is_needed or core.phase not in (Phase.SERVING, Phase.STOPPING):
             return
-        if core.now < self._not_before:
+        if core.now < self._not_before and not is_leaving:  # no client can cause a departure's check
             return deadlines.arm(Deadline.CHECK_START, self._not_before)
         self._serial += 1
         checking = {record.rank for record in core.ranks.members if self.has_checks(record)}
-        self._running = _GroupCheck(self._serial, core.epoch, self._request, checking)
+        self._running = _GroupCheck(self._serial, core.epoch, self._request, checking, for_departure=is_leaving)
         if not checking:  # the logits guard runs all the same, and its requests wait for an answer
             return self._finish(self._running)
         self._send(self._running)
@@ -156,6 +163,8 @@ class IntegrityChecks:
         self._running = None
         if self._deviating and (findings := self._vote(check)):
             return self._corruption.repair(findings)
+        if check.for_departure:
+            self._planned.on_check_ended()
         if check.request is not None:
             self._core.emit(p.CheckFinished(check.request))
             if self._request == check.request:

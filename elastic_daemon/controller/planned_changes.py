@@ -1,8 +1,8 @@
 """Planned group changes: standby ranks join, and members leave gracefully.
 
 A *departure* removes members without disturbing any request. First their requests move to other ranks, after their
-KV blocks if those must change nodes, then the experts that only they hold. Finally the group quiesces, and regroups
-without them.
+KV blocks if those must change nodes, then the experts that only they hold. An integrity check then vouches for what
+they have computed. Finally the group quiesces, and regroups without them.
 """
 
 from __future__ import annotations
@@ -21,12 +21,16 @@ from elastic_daemon.controller.respread import RespreadManager
 from elastic_daemon.controller.state import SETTLED_PHASES, ControllerState, Phase
 from elastic_daemon.controller.verdicts import Decision, SuspectTracker, VerdictAction
 
+CHECK_TIMEOUT_S = 15.0
+"""Ranks then leave unchecked, which costs the cached blocks since their last clean check."""
+
 
 class DepartureStep(StrEnum):
     """The steps of a departure. The values are reported as an operation's `phase`."""
 
     REQUESTS = "moving requests"
     EXPERTS = "moving experts"
+    CHECK = "checking integrity"
     LEAVING = "regrouping"
 
 
@@ -148,6 +152,16 @@ class PlannedChanges:
             self.departure.sync_epoch(event.epoch)
             self.departure.requests_moved = True
 
+    @property
+    def awaits_check(self) -> bool:
+        return self.departure is not None and self.departure.step_in(self._core.epoch) is DepartureStep.CHECK
+
+    def on_check_ended(self) -> None:
+        """Let the ranks leave, after a clean check or its timeout."""
+        if self.departure is not None and self.awaits_check:
+            self.departure.step = DepartureStep.LEAVING
+            self._core.deadlines.disarm(Deadline.DEPARTURE_CHECK)
+
     def on_departure_timeout(self) -> None:
         assert self.departure is not None
         self.departure.timed_out = True
@@ -167,7 +181,10 @@ class PlannedChanges:
             departure.step = DepartureStep.EXPERTS
             self._respread.evacuate([record.rank for record in records])
         if departure.step is DepartureStep.EXPERTS and not self._respread.is_moving:
-            departure.step = DepartureStep.LEAVING
+            can_check = core.policy.integrity_checks and core.phase is Phase.SERVING
+            departure.step = DepartureStep.CHECK if can_check else DepartureStep.LEAVING
+            if can_check:
+                core.arm(Deadline.DEPARTURE_CHECK, CHECK_TIMEOUT_S)
         if departure.timed_out or (departure.step is DepartureStep.LEAVING and core.phase is Phase.UNAVAILABLE):
             self._complete_departure(departure, records)
         elif departure.step is DepartureStep.LEAVING:
@@ -183,6 +200,7 @@ class PlannedChanges:
         recovery.add_lost((record.identity for record in records), cause)
         for record in records:
             final_state, reason = departure.ranks[record.identity], str(record.reason)
+            core.doubt_steps_of(record.identity)
             core.ranks.transition(record.rank, final_state, core.now, reason)
             core.record_event("rank_left", rank=record.rank, incarnation=record.incarnation, reason=reason)
             core.emit(p.KillRank(record.rank, record.incarnation, reason, doubtful=False))
@@ -223,7 +241,7 @@ class PlannedChanges:
 
     def _clear_departure(self) -> None:
         self.departure = None
-        self._core.deadlines.disarm(Deadline.DEPARTURE)
+        self._core.deadlines.clear(Deadline.DEPARTURE, Deadline.DEPARTURE_CHECK)
 
     # Quiesce
 

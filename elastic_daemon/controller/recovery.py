@@ -38,6 +38,7 @@ EPOCH_DEADLINES = (
     Deadline.HOST_COPY_RETRY,
     Deadline.VERDICT_RETRY,
     Deadline.EXCLUSION,
+    Deadline.DEPARTURE_CHECK,
 )
 
 FENCE_RECHECK_S = 0.5
@@ -176,6 +177,7 @@ class RecoveryCoordinator:
         for rank, reason in reasons.items():
             if core.ranks[rank].state in MEMBER_STATES:
                 lost_members.append(core.ranks[rank].identity)
+                core.doubt_steps_of(core.ranks[rank].identity)
             record = core.ranks.transition(rank, RankState.EXCLUDED, core.now, reason)
             self._capacity.on_lost(record)
             self._experts.expert_maps.pop(rank, None)
@@ -332,10 +334,10 @@ class RecoveryCoordinator:
         self.loading_until = {rank: core.now + seconds for rank, seconds in load_s.items()}
         self._load_timeout_s = max(load_s.values(), default=0.0)
         loads_done_at = core.now + self._load_timeout_s  # all members wait for the slowest one
-        tokens, generation = self._experts.expert_load, core.cache_generation
+        tokens, caches = self._experts.expert_load, (core.cache_generation, core.steps.doubted)
         for rank in members:
             core.deadlines.arm(Deadline.REGROUP, loads_done_at + self.regroup_timeout_s, rank)
-            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], node_ids, tokens, generation))
+            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], node_ids, tokens, *caches))
 
     def on_regroup_timeout(self) -> str:
         """Lengthen the next regroup's timeout, and return the error message for this one."""
@@ -377,6 +379,7 @@ class RecoveryCoordinator:
             if record.state is RankState.JOINING or is_cleared:
                 core.ranks.transition(record.rank, RankState.ACTIVE, core.now)
             self._capacity.on_served(record.rank)
+            core.steps.on_resumed(record.identity, core.epoch)
         self._suspects.update_rank_states()
         core.enter_phase(Phase.RESUMING)
         self.hold_requests = True

@@ -7,6 +7,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from elastic_daemon.controller.deadlines import NO_RANK, Deadline, Deadlines
+from elastic_daemon.controller.doubted_steps import StepRecord
 from elastic_daemon.controller.membership import SERVING_STATES, Membership, RankRecord
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.protocol import Action, Identity, RecordEvent
@@ -65,6 +66,7 @@ class ControllerState:
         self.status_reason = ""  # why the daemon is unavailable or stopping
         self.admission_closed = False  # new requests are rejected; a recovery during the shutdown does not reopen it
         self.cache_generation = 0  # increases with each corruption, which invalidates all cached KV blocks
+        self.steps = StepRecord()
         self._wall_clock_offset = wall_clock_offset
         self._actions: list[Action] = []
 
@@ -100,6 +102,12 @@ class ControllerState:
 
     def too_few_ranks_reason(self, num_leaving: int) -> str:
         return self.policy.too_few_ranks_reason(len(self.ranks.members) - num_leaving)
+
+    def doubt_steps_of(self, member: Identity) -> None:
+        """Keep from new requests what was computed since the last clean check of a member that goes in this epoch."""
+        self.steps.on_gone(member, self.epoch)
+        if not self.policy.integrity_checks:  # the operator trusts the ranks
+            self.steps.doubted = ()
 
     def arm(self, kind: Deadline, delay_s: float, rank: int = NO_RANK) -> None:
         """Set a deadline `delay_s` from now."""

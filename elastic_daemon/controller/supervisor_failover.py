@@ -74,6 +74,7 @@ class Failover:
             self._replacer.evicted_for,
             self._autoscaler.snapshot(),
             self._core.cache_generation,
+            self._core.steps.revision,
             capacity.incidents.incidents,
         )
 
@@ -109,6 +110,7 @@ class Failover:
             autoscale=self._autoscaler.snapshot(),
             cache_generation=core.cache_generation,
             incidents=capacity.incidents.incidents,
+            doubted_steps=core.steps.doubted,
         )
 
     def _build_rank_snapshot(self, record: RankRecord) -> p.RankSnapshot:
@@ -122,6 +124,7 @@ class Failover:
             newcomer=record.state not in SERVING_STATES,
             began=record.since if is_starting else None,
             corruption_serial=self._corruption.serials.get(record.identity),
+            checked_steps=self._core.steps.checked.get(record.identity),
         )
 
     def restore(
@@ -134,6 +137,7 @@ class Failover:
         core, capacity, ranks = self._core, self._capacity, self._core.ranks
         ranks.restore_counters(snapshot.epoch, snapshot.incarnation)
         core.cache_generation, capacity.incidents.incidents = snapshot.cache_generation, snapshot.incidents
+        core.steps.doubted = snapshot.doubted_steps
         self._autoscaler.restore(snapshot.autoscale)
         if snapshot.ended is not None:
             return self._shutdown.exit(*snapshot.ended)
@@ -164,6 +168,10 @@ class Failover:
             capacity.gpus.reserve(rank, reserved.get(rank, ()))
         for saved in dead:
             self._restore_rank(saved, ready=saved.ready and had_group)
+        for saved in snapshot.ranks:  # also those that are no longer wanted, and so are not restored
+            if saved not in alive and saved.checked_steps is not None and had_group:
+                core.steps.checked[saved.rank, saved.incarnation] = saved.checked_steps
+                core.doubt_steps_of((saved.rank, saved.incarnation))
         self._frontend.restore(frontend)
         reasons = {saved.rank: REASON_DIED_IN_FAILOVER for saved in dead}
         if had_group:
@@ -183,6 +191,8 @@ class Failover:
         core.ranks.restore_rank(saved.rank, saved.incarnation, saved.starts, began)
         if saved.corruption_serial is not None:
             self._corruption.serials[saved.rank, saved.incarnation] = saved.corruption_serial
+        if ready and saved.checked_steps is not None:
+            core.steps.checked[saved.rank, saved.incarnation] = saved.checked_steps
         if ready:
             core.ranks.transition(saved.rank, RankState.STANDBY, core.now)
             self._experts.layouts[saved.rank] = saved.layout

@@ -43,6 +43,7 @@ from elastic_daemon.wire.frontend_messages import (
     FrontendHello,
     FrontendSettings,
     FrontendStats,
+    ListResponses,
     Membership,
     RankExitCause,
     RequestsLost,
@@ -187,6 +188,8 @@ class Frontend:
                         await self._give_up((culprit,), MAX_CRASHES, "crashed")
                 case p.CheckFinished(serial=serial):
                     await self._on_check_finished(serial)
+                case ListResponses():
+                    self._send(self._client.list_responses(message))
                 case Drain(timeout_s=timeout_s):
                     self._start_drain(timeout_s)
                 case _:

@@ -13,6 +13,7 @@ class Block:
     position: int
     requests: set[str] = field(default_factory=set)
     generation: int = 0
+    stamp: int = 0
     written: bool = False
 
 

@@ -28,7 +28,14 @@ from elastic_daemon.kv_pool.segment import (
     valid_mark,
 )
 
-EMPTY = Entry(b"", 0, 0, 0)
+EMPTY = Entry(b"", 0, 0, 0, 0)
+
+StampFilter = Callable[[int], bool]
+"""Returns whether a request may use a block with a given stamp."""
+
+
+def _any_stamp(_: int) -> bool:
+    return True
 
 
 class PeerIndex:
@@ -47,11 +54,11 @@ class PeerIndex:
         self._slots.update(zip(rows[changed, 0].tolist(), changed.tolist(), strict=True))
         self.rows = rows
 
-    def find(self, name: str, key: bytes, epoch: bytes) -> Location | None:
+    def find(self, name: str, key: bytes, epoch: bytes, may_read: StampFilter) -> Location | None:
         slot = self._slots.get(int.from_bytes(key[:8], "little"))
         if slot is None or (entry := published(self.rows, slot, epoch)) is None:
             return None
-        usable = entry.key == key and self.rejected.get(slot) != entry.generation
+        usable = entry.key == key and self.rejected.get(slot) != entry.generation and may_read(entry.stamp)
         return Location(name, slot, entry.generation, key) if usable else None
 
 
@@ -109,13 +116,13 @@ class Pool:
                 peer.update(segment.read_index())
                 self._peers[name] = peer
 
-    def find(self, key: bytes) -> Location | None:
+    def find(self, key: bytes, may_read: StampFilter = _any_stamp) -> Location | None:
         """Return where a block was published, without I/O. Only reading it shows whether it is still there."""
         key = self._stored_key(key)
-        if (block := self._table.blocks.get(key)) is not None and block.written:
+        if (block := self._table.blocks.get(key)) is not None and block.written and may_read(block.stamp):
             return Location(self._name, block.slot, block.generation, key)
         for name, peer in self._peers.items():
-            if (location := peer.find(name, key, self._epoch)) is not None:
+            if (location := peer.find(name, key, self._epoch, may_read)) is not None:
                 return location
         return None
 
@@ -129,21 +136,32 @@ class Pool:
         for key in self._table.release(request):
             self._write_entry(key)
 
-    def reserve(self, request: str, keys: Sequence[bytes], positions: Sequence[int]) -> dict[bytes, Location]:
+    def reserve(
+        self,
+        request: str,
+        keys: Sequence[bytes],
+        positions: Sequence[int],
+        stamp: int = 0,
+        may_read: StampFilter = _any_stamp,
+    ) -> dict[bytes, Location]:
         """Hold a request's blocks, and return slots for those that this segment lacks, as far as there is room.
 
-        Blocks that only a peer has are stored again, since its segment can be deleted at any time. Each location must
-        later be passed to `publish` or `discard`.
+        Blocks that only a peer has are stored again, since its segment can be deleted at any time. So are those that
+        the request may not read. Each location must later be passed to `publish` or `discard`.
         """
         self._follow_epoch()
         self.hold(request, keys)
         reserved = {}
         for position, key in sorted(zip(positions, keys, strict=True)):
-            if (stored := self._stored_key(key)) in self._table.blocks:
-                continue
+            if (old := self._table.blocks.get(stored := self._stored_key(key))) is not None:
+                if may_read(old.stamp):
+                    continue
+                self._table.remove(stored)
             if (block := self._table.allocate(request, stored, position)) is None:
                 break
-            block.generation = next(self._generations)
+            for holder in () if old is None else old.requests:  # the new content serves them too
+                self._table.hold(holder, stored)
+            block.generation, block.stamp = next(self._generations), stamp
             self._write_entry(stored)
             reserved[key] = Location(self._name, block.slot, block.generation, stored)
         return {key: reserved[key] for key in keys if key in reserved}
@@ -193,9 +211,9 @@ class Pool:
     def _write_entry(self, key: bytes) -> None:
         assert self._segment is not None
         block = self._table.blocks[key]
-        mark = valid_mark(self._epoch, key, block.generation) if block.written else 0
+        mark = valid_mark(self._epoch, key, block.generation, block.stamp) if block.written else 0
         position = block.position + 1 if block.requests else 0
-        self._segment.write_entry(block.slot, Entry(key, block.generation, mark, position))
+        self._segment.write_entry(block.slot, Entry(key, block.generation, block.stamp, mark, position))
 
 
 class ShardIO:

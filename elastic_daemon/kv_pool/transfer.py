@@ -32,7 +32,7 @@ from elastic_daemon.kv_pool.segment import (
 
 COUNT: Final = struct.Struct("<Q")
 OFFER: Final = struct.Struct("<32sQQQ")  # a layout, and the number of slots wanted
-BLOCK: Final = struct.Struct("<32sQ")  # key and generation; then each shard's part
+BLOCK: Final = struct.Struct("<32sQQ")  # key, generation and stamp; then each shard's part
 END: Final = bytes(BLOCK.size)
 PASSES: Final = 3
 """The rank keeps computing during a transfer, so later passes send what it has added."""
@@ -67,11 +67,12 @@ class Stream:
         return data
 
 
-def _running_blocks(segment: Segment, epoch: bytes) -> list[tuple[int, Location]]:
-    """Return the published blocks of running requests, each with its position."""
+def _running_blocks(segment: Segment, epoch: bytes) -> list[tuple[Entry, Location]]:
+    """Return the published blocks of running requests, each with its entry, from the start of the sequences."""
     index = segment.read_index()
     entries = ((slot, published(index, slot, epoch)) for slot in np.flatnonzero(index[:, -1]).tolist())
-    return [(entry.position, Location("", slot, entry.generation, entry.key)) for slot, entry in entries if entry]
+    blocks = [(entry, Location("", slot, entry.generation, entry.key)) for slot, entry in entries if entry]
+    return sorted(blocks, key=lambda block: block[0].position)
 
 
 def send_blocks(stream: Stream, segment: Segment, directory: Path) -> None:
@@ -85,16 +86,16 @@ def send_blocks(stream: Stream, segment: Segment, directory: Path) -> None:
     (room,) = COUNT.unpack(stream.receive(COUNT.size))
     sent: set[bytes] = set()
     for _ in range(PASSES):
-        for _position, at in sorted(_running_blocks(segment, epoch)):
+        for entry, at in _running_blocks(segment, epoch):
             if len(sent) < room and at.key not in sent:
                 if current_epoch(directory) != epoch:
                     raise OSError(errno.ESTALE, "the prefix cache was reset")
-                if _send_block(stream, segment, at):
+                if _send_block(stream, segment, at, entry.stamp):
                     sent.add(at.key)
     stream.send(END)
 
 
-def _send_block(stream: Stream, segment: Segment, at: Location) -> bool:
+def _send_block(stream: Stream, segment: Segment, at: Location, stamp: int) -> bool:
     layout = segment.layout
     parts = np.empty((layout.shards, layout.part_bytes), np.uint8)
     for shard, part in enumerate(parts):
@@ -102,7 +103,7 @@ def _send_block(stream: Stream, segment: Segment, at: Location) -> bool:
         if not segment.read_part(at, shard, block):
             return False
         part.data[-CHECKSUM_BYTES:] = checksum(layout, at, shard, block)
-    stream.send(BLOCK.pack(at.key, at.generation))
+    stream.send(BLOCK.pack(at.key, at.generation, stamp))
     stream.send(parts.reshape(-1).data)
     return True
 
@@ -125,9 +126,9 @@ def receive_blocks(stream: Stream, path: Path, budget_bytes: int) -> Iterator[in
         for slot, header in enumerate(iter(lambda: stream.receive(BLOCK.size), END)):
             if slot == slots:
                 raise ValueError("the source sent more blocks than agreed")
-            key, generation = BLOCK.unpack(header)
+            key, generation, stamp = BLOCK.unpack(header)
             _receive_block(stream, segment, Location("", slot, generation, key))
-            segment.write_entry(slot, Entry(key, generation, valid_mark(epoch, key, generation), 0))
+            segment.write_entry(slot, Entry(key, generation, stamp, valid_mark(epoch, key, generation, stamp), 0))
             yield shards * block_bytes
 
 

@@ -216,6 +216,14 @@ _PATCHES = (
           "Only on a request to `ELASTIC_FAULT_CORRUPT`: the MoE kernel returns wrong results, as on a faulty GPU.",
           test="chaos/integrity/test_wrong_arithmetic.py", remove_when="the arithmetic audit is removed",
           after=("cpu.local_experts",)),
+    Patch("integrity.stamped_blocks",
+          "vllm.v1.core.block_pool:BlockPool.cache_full_blocks,cache_partial_block,move_block_hashes,get_cached_block",
+          "The prefix cache does not record when a block was computed, so it would offer new requests the blocks that "
+          "a lost rank may have corrupted.",
+          test="contract/rank/integrity/test_doubted_blocks.py", remove_when="vLLM can filter prefix cache hits"),
+    Patch("integrity.stamped_offloads", "vllm.v1.kv_offload.cpu.manager:CPUOffloadingManager.lookup,prepare_store",
+          "As `integrity.stamped_blocks`, for offloaded blocks.",
+          test="contract/rank/integrity/test_doubted_blocks.py", remove_when="vLLM can filter offloading hits"),
     Patch("integrity.logits_guard", f"{_LAYERS}.logits_processor:LogitsProcessor.forward",
           "A forward hook finds non-finite logits before any mask. vLLM's own count misses infinity, and looks at "
           "logits that are already masked.",

@@ -6,8 +6,8 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Callable
-from typing import assert_never
+from collections.abc import Callable, Mapping
+from typing import Any, assert_never
 
 import structlog
 
@@ -17,6 +17,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.process.event_loop_liveness import HangDetector
 from elastic_daemon.process.exit_status import may_be_caused_by_request
 from elastic_daemon.settings.schema import Settings
+from elastic_daemon.supervisor import affected_responses
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.integrity import NonFiniteLog
 from elastic_daemon.telemetry.metrics import MOVED_TOKEN_LABELS, Metrics
@@ -31,6 +32,7 @@ from elastic_daemon.wire.frontend_messages import (
     RankExitCause,
     RequestsLost,
     RequestsMoved,
+    ResponsesListed,
     SettingsApplied,
 )
 
@@ -58,6 +60,7 @@ class FrontendLink:
         self._metrics = metrics
         self._dispatch = dispatch
         self._non_finite = NonFiniteLog(events, metrics.integrity)
+        self._affected = affected_responses.AffectedResponses(events)
         self._refused_total: int | None = None  # None until the current front end's first report
         self._settings: FrontendSettings | None = None
         self._unacked_settings = 0
@@ -99,6 +102,7 @@ class FrontendLink:
     def on_exit(self) -> None:
         """Count the requests that the front end last reported in flight as lost."""
         self._peer = None
+        self._affected.give_up()
         self._record_lost(self.in_flight, "the front end exited")
         self.in_flight, self.in_flight_by_rank, self.resuming = 0, {}, 0
         self._metrics.kv_pool_protected.set(math.nan)
@@ -133,6 +137,13 @@ class FrontendLink:
         if self._peer is not None:
             self._peer.send(message)
 
+    def record_event(self, name: str, fields: Mapping[str, Any]) -> None:
+        """Record one of the controller's events, with what the front end knows about it."""
+        if name == affected_responses.EVENT:
+            self._affected.record(fields, None if self._peer is None else self._peer.send)
+        else:
+            self._events.record(name, fields)
+
     def publish(self, snapshot: p.MembershipSnapshot) -> None:
         self.published = snapshot
         self.recoveries.discard_tokens(incarnation for _, incarnation in set(snapshot.active) - set(snapshot.draining))
@@ -152,6 +163,8 @@ class FrontendLink:
                 self._events.record("requests_moved", {"rank": rank, "count": count})
             case RequestsLost(count=count, reason=reason):
                 self._record_lost(count, reason)
+            case ResponsesListed():
+                self._affected.on_listed(message)
             case FrontendStats():
                 self._record_stats(message)
             case SettingsApplied():

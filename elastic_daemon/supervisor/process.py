@@ -650,7 +650,7 @@ class Supervisor:
                 case p.KillFrontend():
                     self._processes.kill_frontend()
                 case p.RecordEvent():
-                    self.events.record(action.name, action.fields)
+                    self._frontend.record_event(action.name, action.fields)
                     self.metrics.integrity.record_event(action.name, action.fields)
                 case p.RecoveryDone():
                     self._record_recovery(action.report)

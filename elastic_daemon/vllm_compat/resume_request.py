@@ -7,6 +7,7 @@ the scheduler and every worker unchanged.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,7 @@ from vllm.v1.request import Request, RequestStatus
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 RESUME_KEY = "elastic_output_token_ids"
+ADMISSION_KEY = "elastic_admission_epoch"
 
 
 def make_resume_params(params: SamplingParams, output_token_ids: Sequence[int]) -> SamplingParams:
@@ -30,6 +32,19 @@ def make_resume_params(params: SamplingParams, output_token_ids: Sequence[int]) 
         resumed.prompt_logprobs = resumed.prompt_logprob_token_ids = resumed.prompt_logprob_start = None
         resumed.skip_reading_prefix_cache = False
     return resumed
+
+
+def with_admission_epoch(params: SamplingParams, epoch: int) -> SamplingParams:
+    """Return parameters that tell a moved request's new rank which losses it has outlived."""
+    moved = copy.copy(params)
+    moved.extra_args = {**(params.extra_args or {}), ADMISSION_KEY: epoch}
+    return moved
+
+
+def get_admission_epoch(params: SamplingParams | None) -> int | None:
+    """Use it only for a retry attempt: in a first one, the client may have set it."""
+    extra: dict[str, int] = (params.extra_args if params is not None else None) or {}
+    return extra.get(ADMISSION_KEY)
 
 
 def wants_prompt_logprobs(params: SamplingParams | None) -> bool:

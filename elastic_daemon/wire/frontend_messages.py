@@ -76,6 +76,20 @@ class Drained:
     wire_tag = "Drained"
 
 
+@dataclass(frozen=True)
+class ResponsesListed:
+    """Answers the `ListResponses` with this `serial`: their `count`, and up to 100 `ids` as clients see them.
+
+    `complete` is false if the front end's memory does not reach back far enough.
+    """
+
+    wire_tag = "ResponsesListed"
+    serial: int
+    count: int
+    ids: tuple[str, ...]
+    complete: bool
+
+
 FrontendReport = (
     p.FrontendReady
     | p.FrontendSynced
@@ -83,6 +97,7 @@ FrontendReport = (
     | p.FrontendMoved
     | p.CheckRequested
     | RequestsLost
+    | ResponsesListed
     | SettingsApplied
     | FrontendStats
     | Drained
@@ -167,4 +182,16 @@ class Drain:
     timeout_s: float
 
 
-ToFrontend = Membership | FrontendSettings | RankExitCause | Drain | p.CheckFinished
+@dataclass(frozen=True)
+class ListResponses:
+    """Asks which responses are running, or have ended after the Unix time `since` (if null, at any time).
+
+    `ResponsesListed` has the same `serial`.
+    """
+
+    wire_tag = "ListResponses"
+    serial: int
+    since: float | None
+
+
+ToFrontend = ListResponses | Membership | FrontendSettings | RankExitCause | Drain | p.CheckFinished

@@ -38,6 +38,7 @@ from elastic_daemon.controller.protocol.base import (
     Incident,
     Layout,
     RankSnapshot,
+    StepSpans,
     Tokens,
 )
 from elastic_daemon.controller.protocol.events import (
@@ -211,6 +212,7 @@ __all__ = [
     "Standstill",
     "StartFrontend",
     "StartRank",
+    "StepSpans",
     "StopAll",
     "StopRequested",
     "StoreBarred",

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.controller.protocol.base import ControllerSnapshot, Identity, Tokens
+from elastic_daemon.controller.protocol.base import ControllerSnapshot, Identity, StepSpans, Tokens
 from elastic_daemon.controller.protocol.reports import OperationReport, RecoveryReport
 from elastic_daemon.placement import Placement, SlotLoad
 
@@ -62,6 +62,7 @@ class Regroup:
     `placement` is the result, and `loads` lists the slots that this rank must load. `hosts` has each member's node
     number, or is empty on a single node. `tokens` is from the last `LoadCounted`, and selects the serving replicas.
     When `cache_generation` changes, the rank drops everything that it has cached, and recomputes its requests.
+    Requests that are admitted after a span of `doubted_steps` get no KV block from it.
     """
 
     wire_tag = "Regroup"
@@ -73,6 +74,7 @@ class Regroup:
     hosts: tuple[int, ...] = ()
     tokens: Tokens | None = None
     cache_generation: int = 0
+    doubted_steps: StepSpans = ()
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from enum import StrEnum
 ExpertMap = tuple[tuple[int, ...], ...]  # a rank's expert ids, by layer and slot
 Tokens = tuple[tuple[int, ...], ...]  # routed tokens, by layer and expert
 Identity = tuple[int, int]  # (rank, incarnation)
+StepSpans = tuple[tuple[int, int], ...]  # the first step of each span, and the first one after it
 
 
 @dataclass(frozen=True)
@@ -31,6 +32,7 @@ class RankSnapshot:
     newcomer: bool = False  # it has not been in a serving group yet
     began: float | None = None  # its start time, while it is starting
     corruption_serial: int | None = None  # of the last `RankCorrupted` that was counted
+    checked_steps: int | None = 0  # its first step that no clean check covers; None if it has not served
 
 
 class CorruptionCause(StrEnum):
@@ -89,3 +91,4 @@ class ControllerSnapshot:
     autoscale: AutoscaleSnapshot | None = None
     cache_generation: int = 0
     incidents: tuple[Incident, ...] = ()
+    doubted_steps: StepSpans = ()

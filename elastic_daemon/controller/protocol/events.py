@@ -242,7 +242,8 @@ class RankChecked:
 
     `serial` is that of the `CheckIntegrity` that preceded its start, or 0 for a rolling check. `period_s` is the
     current period of the rolling checks, and `seconds` the time spent on this one. `audits` has each shard's result of
-    the arithmetic audit, with finite values only, and is empty if the model has no audit.
+    the arithmetic audit, with finite values only, and is empty if the model has no audit. The check
+    began after all steps with a number below `step`.
     """
 
     wire_tag = "RankChecked"
@@ -253,6 +254,7 @@ class RankChecked:
     period_s: float
     seconds: float
     audits: tuple[tuple[float, ...], ...]
+    step: int = 0
 
 
 @dataclass(frozen=True)

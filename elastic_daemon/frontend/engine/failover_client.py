@@ -36,6 +36,7 @@ from elastic_daemon.frontend.requests.rebalance import (
     rebalance_waiting,
     update_drain,
 )
+from elastic_daemon.frontend.requests.recent_responses import RecentResponses
 from elastic_daemon.frontend.requests.routing import RankCapacity
 from elastic_daemon.frontend.requests.validation import wrap_seed
 from elastic_daemon.kv_pool.limits import MIN_TOKENS
@@ -48,13 +49,16 @@ from elastic_daemon.vllm_compat.resume_request import (
     make_resume_params,
     strip_prefill_results,
     strip_resume_tokens,
+    with_admission_epoch,
     without_cached_blocks,
     without_remote_blocks,
 )
 from elastic_daemon.wire.engine_ids import NON_FINITE_LOGITS
-from elastic_daemon.wire.frontend_messages import Membership
+from elastic_daemon.wire.frontend_messages import ListResponses, Membership, ResponsesListed
 
 log = structlog.get_logger(__name__)
+
+MAX_LISTED_RESPONSES = 100
 
 
 @dataclass(frozen=True)
@@ -85,6 +89,8 @@ class ElasticClient(ZmqEngineClient):
         self._drain: DrainState | None = None
         self._num_moves = 0
         self.ledger: Ledger[EngineCoreRequest] = Ledger(MIN_TOKENS)
+        self.ledger.on_removed = self._remember_response
+        self._recent_responses = RecentResponses(time.time())
         self.non_finite = NonFiniteRetries(self.ledger, last_serial=time.monotonic_ns() // 1000)
         self._load_sampler = LoadSampler(self.ledger, lambda request: max(time.time() - request.arrival_time, 0.0))
         self.ignore_rank_header = False
@@ -125,6 +131,15 @@ class ElasticClient(ZmqEngineClient):
 
     def in_flight_by_rank(self) -> dict[int, int]:
         return {rank: self.ledger.count_owned(incarnation) for incarnation, rank in self._membership.ranks.items()}
+
+    def _remember_response(self, entry: LedgerEntry[EngineCoreRequest]) -> None:
+        if entry.output_token_ids:
+            self._recent_responses.add(_get_external_id(entry), time.time())
+
+    def list_responses(self, query: ListResponses) -> ResponsesListed:
+        """A running request counts even without a token, because one may be on its way here."""
+        ids, complete = self._recent_responses.find(query.since or 0.0, map(_get_external_id, self.ledger.entries))
+        return ResponsesListed(query.serial, len(ids), tuple(ids[:MAX_LISTED_RESPONSES]), complete)
 
     async def apply_membership(self, membership: Membership) -> MembershipResult:
         """Apply a change of the group, or of its draining ranks."""
@@ -306,7 +321,8 @@ class ElasticClient(ZmqEngineClient):
         if owner is None:
             owner = self.ledger.loads.route(self._membership.target_ranks, prompt_len, False, lora_id, prefix)
         priority = request.priority if self.vllm_config.scheduler_config.policy == "priority" else 0
-        self.ledger.admit(request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix)
+        epoch = self._membership.epoch
+        self.ledger.admit(request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch)
         self._trace_attempt(request.request_id, request, owner, 0)
         await self._submit_attempt(request.request_id, request, owner)
 
@@ -460,6 +476,11 @@ class ElasticClient(ZmqEngineClient):
             self.non_finite.on_non_finite(entry, now)
 
 
+def _get_external_id(entry: LedgerEntry[EngineCoreRequest]) -> str:
+    """Return a request's id without vLLM's random suffix. All its choices have the same one."""
+    return str(entry.request.external_req_id or entry.request_id)
+
+
 def _parse_capacity(ready_response: str, config: VllmConfig) -> RankCapacity | None:
     if not ready_response:
         return None
@@ -492,6 +513,8 @@ def _build_attempt(entry: LedgerEntry[EngineCoreRequest]) -> EngineCoreRequest:
     request = copy.copy(entry.request)
     request.request_id = entry.attempt_id
     request.sampling_params = without_remote_blocks(request.sampling_params)  # the last owner may have consumed them
+    if request.sampling_params is not None:
+        request.sampling_params = with_admission_epoch(request.sampling_params, entry.admission_epoch)
     if request.sampling_params is not None and entry.output_token_ids:
         request.sampling_params = make_resume_params(request.sampling_params, entry.output_token_ids)
     if request.sampling_params is not None and entry.has_strike:

@@ -17,7 +17,7 @@ import math
 from array import array
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count, islice
 from operator import attrgetter
@@ -82,6 +82,7 @@ class LedgerEntry(Generic[R]):
     priority: int = 0  # lowest first, under priority scheduling
     lora_id: int = 0  # 0 without an adapter
     admission_index: int = 0
+    admission_epoch: int = 0  # after a later loss, it keeps the blocks that new requests no longer get
     queue_key: tuple[int, ...] = ()  # the position in the owner's queue; empty once presumed scheduled
     prefix: PrefixKeys | None = None  # None without prefix caching
     num_cached_tokens: int = 0  # expected in the owner's prefix cache at the start of this attempt
@@ -126,6 +127,7 @@ class Ledger(Generic[R]):
         self.attempts: dict[str, LedgerEntry[R]] = {}
         """The active attempts by id. Public, because a method call per token would be too slow."""
         self._suspended: set[str] = set()  # requests without an owner that must not get one yet
+        self.on_removed: Callable[[LedgerEntry[R]], None] = lambda _: None
         self.loads = RankLoads()
         self._queues: defaultdict[int, list[LedgerEntry[R]]] = defaultdict(list)  # by owner, sorted by `queue_key`
         self._admission_counter = count()
@@ -177,6 +179,7 @@ class Ledger(Generic[R]):
         priority: int = 0,
         lora_id: int = 0,
         prefix: PrefixKeys | None = None,
+        epoch: int = 0,
     ) -> None:
         """Add a request. Raise ValueError if its id is already in flight."""
         if request_id in self._entries or request_id in self.attempts:
@@ -184,7 +187,7 @@ class Ledger(Generic[R]):
         entry = self._entries[request_id] = LedgerEntry(
             request_id, request, None, request_id, num_prompt_tokens, pinned=pinned, priority=priority, lora_id=lora_id
         )
-        entry.admission_index = next(self._admission_counter)
+        entry.admission_index, entry.admission_epoch = next(self._admission_counter), epoch
         if prefix is not None:
             entry.prefix, prefix.output = prefix, entry.output_token_ids
         self.mark_scheduled(owner)
@@ -325,6 +328,7 @@ class Ledger(Generic[R]):
         """Remove a finished or aborted request, and return its entry if it exists."""
         entry = self._entries.pop(request_id, None)
         if entry is not None:
+            self.on_removed(entry)
             self._suspended.discard(request_id)
             self._finished_tokens += len(entry.output_token_ids)
             if entry.owner is not None:

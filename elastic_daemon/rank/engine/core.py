@@ -263,6 +263,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         """Extend vLLM's data-parallel sync with respread, quiesce and checks. All ranks call this after each step."""
         self._expert_tasks.advance_respread()
         self.step_counter += 1
+        self.scheduler.provenance.step += 1
         if self.step_counter != 1 and self.step_counter % self.dp_sync_interval != 0:
             self.integrity.after_step(None)
             return True
@@ -412,6 +413,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps.count_prompt_logprob_tokens = self.scheduler.count_prompt_logprob_tokens
         self._steps.get_mm_input_sizes = self.scheduler.get_mm_input_sizes
         self._steps.track_requests(self.scheduler.requests)
+        self.integrity.get_step = lambda: self.scheduler.provenance.step
         self.scheduler.steps, self.scheduler.is_fenced = self._steps, lambda: self.is_fenced
         threading.Thread(target=self.run_control_thread, name="control", daemon=True).start()
         start_link_fault(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
@@ -503,6 +505,7 @@ class ElasticEngineCore(DPEngineCoreProc):
 
         may_use_rdma = len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu"
         started = repaired = time.monotonic()
+        self.scheduler.begin_epoch(epoch, plan.doubted_steps)
         if self.scheduler.set_cache_generation(plan.cache_generation):
             self.worker.clear_requests()  # it keeps them through a clean quiesce
         try:

@@ -30,7 +30,9 @@ from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon import patches
+from elastic_daemon.controller.doubted_steps import first_step
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
+from elastic_daemon.controller.protocol import StepSpans
 from elastic_daemon.patches.scheduler import blocking_adapter, during_construction, guard_allocation
 from elastic_daemon.rank.engine.fair_scheduler import FairScheduler
 from elastic_daemon.rank.engine.prefill_budget import (
@@ -40,6 +42,7 @@ from elastic_daemon.rank.engine.prefill_budget import (
     fit_chunk,
     is_limited,
 )
+from elastic_daemon.rank.engine.stamped_blocks import StampedBlocks
 from elastic_daemon.rank.engine.structured_output import (
     GrammarBackendSelector,
     fast_forward_grammar,
@@ -51,7 +54,9 @@ from elastic_daemon.rank.integrity.tainted_blocks import TaintedBlocks
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.vllm_compat.grammar_backends import get_grammar_backends
+from elastic_daemon.vllm_compat.kv_transfer.offloading import ElasticOffloadingConnector
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
+from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.resume_request import (
     get_resume_tokens,
@@ -109,6 +114,10 @@ class ElasticScheduler(FairScheduler):
         self._migrated_req_ids: set[str] = set()  # migrated to this rank and not scheduled yet
         self._yielding_lora_id: int | None = None  # the adapter whose new requests wait in this scheduling pass
         connector = self.connector
+        self.provenance = Provenance()  # the engine core counts its steps
+        self._stamped_blocks = StampedBlocks(self.kv_cache_manager.block_pool, self.provenance)
+        if isinstance(connector, ElasticOffloadingConnector):
+            connector.bind_provenance(self.provenance)
         self._keeps_blocks = connector is None or getattr(connector, "requests_keep_blocks", False)  # through an abort
         if self._keeps_blocks:
             # The pool loads on the steps' own stream, so no load can overtake a step that still writes a freed block.
@@ -358,6 +367,13 @@ class ElasticScheduler(FairScheduler):
         self.reset_preempted_req_ids.clear()
         return len(self.requests)
 
+    def begin_epoch(self, epoch: int, doubted_steps: StepSpans) -> None:
+        """Number the steps of an epoch, and keep the blocks of doubted steps from requests that have not started."""
+        self.provenance.step, self.provenance.doubted = first_step(epoch), doubted_steps
+        for request in self.waiting:
+            if not (request.num_computed_tokens or request.num_preemptions):
+                self.provenance.admit(request)
+
     def set_cache_generation(self, generation: int) -> bool:
         """Drop everything that was computed in another generation, because corrupted weights may have computed it.
 
@@ -530,6 +546,7 @@ class ElasticScheduler(FairScheduler):
         output = get_resume_tokens(request.sampling_params)
         if output and request.use_structured_output:
             fast_forward_grammar(request, output, self.structured_output_manager)
+        self.provenance.admit(request)
         super().add_request(request)
         if is_retry_attempt(request.request_id):
             self._migrated_req_ids.add(request.request_id)
@@ -538,7 +555,9 @@ class ElasticScheduler(FairScheduler):
         self.steps.held_tokens.add(request)
 
     def _get_local_prefix_cache_hit(self, request: Request, *args: Any, **kwargs: Any) -> Any:
+        self._stamped_blocks.reader = request
         hit = super()._get_local_prefix_cache_hit(request, *args, **kwargs)
+        self._stamped_blocks.reader = None
         if stats := _get_migration_stats(request):
             stats.set(request.num_tokens, hit[1], 0)
         return hit

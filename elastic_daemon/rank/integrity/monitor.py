@@ -38,6 +38,8 @@ class NullIntegrityMonitor:
 
     is_corrupted = False
     error: str | None = None  # why the checks failed their self-test
+    get_step: Callable[[], int] = int
+    """Returns the number of the group's next step. The engine core sets it."""
 
     def get_due(self) -> Due:
         return Due()
@@ -123,9 +125,9 @@ class IntegrityMonitor(NullIntegrityMonitor):
         if self._instruction is not None:
             self._run_requested()
         elif any(due):
-            now = self._clock()
-            self._tp_workers.notify("checker.run_rolling", due, now)
-            self._checker.run_rolling(due, now)
+            args = due, self._clock(), self.get_step()
+            self._tp_workers.notify("checker.run_rolling", *args)
+            self._checker.run_rolling(*args)
         elif self._reports.empty() and not self._mismatched_shards:
             return
         self._collect_reports()
@@ -139,7 +141,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
 
     def _run_requested(self) -> None:
         now = self._clock()
-        args = self._num_requests, max(MIN_REQUESTED_SLICE_S, now - self._last_requested_at), now
+        args = self._num_requests, max(MIN_REQUESTED_SLICE_S, now - self._last_requested_at), now, self.get_step()
         self._tp_workers.start_call("checker.run_requested", *args)
         self._checker.run_requested(*args)
         self._tp_workers.collect_results()  # or an idle core would queue slices faster than they run
@@ -166,8 +168,8 @@ class IntegrityMonitor(NullIntegrityMonitor):
         self._passes.clear()
         period_s, seconds = max(report.period_s for report in passes), max(report.seconds for report in passes)
         self._num_unconfirmed, self._last_good_at = 0, time.time() - period_s  # when the pass began
-        audits = tuple(report.audit for report in passes)
-        self._send(p.RankChecked(*self._identity, self._epoch, serial, period_s, seconds, audits))
+        audits, step = tuple(report.audit for report in passes), min(report.step for report in passes)
+        self._send(p.RankChecked(*self._identity, self._epoch, serial, period_s, seconds, audits, step))
 
     def on_weights_changed(self) -> None:
         """Confirm what a move or a host copy has found in this process, after that has ended the epoch.

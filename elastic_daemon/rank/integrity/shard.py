@@ -27,13 +27,14 @@ ROLLING: Final = 0  # in place of a request, which count from 1
 
 @dataclass(frozen=True)
 class ShardChecked:
-    """A shard has finished a clean pass, which started after `request`."""
+    """A shard has finished a clean pass, which started after `request`. It and the audit began before `step`."""
 
     shard: int
     request: int
     period_s: float
     seconds: float
     audit: tuple[float, ...]
+    step: int = 0
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,8 @@ class ShardChecker:
         self._audit_result: tuple[float, ...] | None = audit.run()  # the latest; None while one is running
         self._pass_finished = self._mismatch = False
         self._seconds = 0.0
+        self._step = self._audit_step = 0  # the group's next step, now and when the latest audit began
+        self._pass_step: int | None = None  # the same for the pass, from its first read
 
     @classmethod
     def create(cls, worker: ElasticWorker, report: Callable[[ShardReport], None]) -> ShardChecker:
@@ -110,16 +113,17 @@ class ShardChecker:
         pacer = Pacer(weights.total_bytes, costs.seconds_per_byte, costs.audit_s, time.monotonic())
         return cls(shard, weights, audit, pacer, report, costs if is_accelerator(device) else CheckCosts(0.0, 0.0))
 
-    def run_rolling(self, due: Due, now: float) -> None:
+    def run_rolling(self, due: Due, now: float, step: int = 0) -> None:
         """Do the work that is `due` on some rank, unless this process is ahead of its schedule."""
         if NcclAbort.in_progress():
             return
+        self._step = step
         if due.audit and self.pacer.take_audit(now):
             self.pacer.on_audit(self._start_audit())
         if due.weights and (planned := self.pacer.take_slice(now)):
             self.pacer.on_slice(planned, *self._read(planned))
 
-    def run_requested(self, request: int, seconds: float, now: float) -> None:
+    def run_requested(self, request: int, seconds: float, now: float, step: int = 0) -> None:
         """Work on a fresh audit and pass for about `seconds`, outside the budget.
 
         A pass that an earlier request started is finished first. If each request restarted it, the last tensors might
@@ -127,6 +131,7 @@ class ShardChecker:
         """
         if NcclAbort.in_progress():
             return
+        self._step = step
         self.pacer.skip_to(now)
         if self._request == ROLLING:
             if request == self._last_request:
@@ -150,10 +155,10 @@ class ShardChecker:
 
     def _restart_pass(self) -> None:
         self._weights.restart_pass()
-        self._pass_finished = False
+        self._pass_finished, self._pass_step = False, None
 
     def _start_audit(self) -> float:
-        started = self._cpu_clock()
+        started, self._audit_step = self._cpu_clock(), self._step
         self._audit.start()
         self._audit_result = self._audit.poll()
         return self._account(started, self._device_costs.audit_s)
@@ -165,6 +170,8 @@ class ShardChecker:
             if not (size := self._weights.start_next(max_bytes - num_bytes)):
                 break
             num_bytes += size
+            if self._pass_step is None:
+                self._pass_step = self._step
         return num_bytes, self._account(started, num_bytes * self._device_costs.seconds_per_byte)
 
     def _account(self, started: float, device_s: float) -> float:
@@ -185,9 +192,9 @@ class ShardChecker:
         if self._audit_result is None:
             self._audit_result = self._audit.poll()
         if self._pass_finished and self._audit_result is not None:
-            period_s = self.pacer.period_s
-            self._report(ShardChecked(self._shard, self._request, period_s, self._seconds, self._audit_result))
-            self._request, self._pass_finished, self._seconds = ROLLING, False, 0.0
+            period_s, step = self.pacer.period_s, min(self._pass_step or 0, self._audit_step)
+            self._report(ShardChecked(self._shard, self._request, period_s, self._seconds, self._audit_result, step))
+            self._request, self._pass_finished, self._seconds, self._pass_step = ROLLING, False, 0.0, None
         return not self._pass_finished
 
 

@@ -14,13 +14,17 @@ from vllm.config import KVTransferConfig, VllmConfig
 from vllm.distributed.kv_transfer import get_kv_transfer_group, kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.v1.kv_offload.base import ReqContext
 from vllm.v1.kv_offload.config import OffloadingConfig
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
+from vllm.v1.request import Request
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.flag_warnings import warn_ignored
+from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
+from elastic_daemon.vllm_compat.kv_transfer.stamped_offloads import StampedOffloads
 
 log = structlog.get_logger(__name__)
 
@@ -63,6 +67,13 @@ class ElasticOffloadingConnector(OffloadingConnector):
     """With polling, the model runner would buffer results, including those of cancelled transfers."""
     drop_on_tp_workers: Callable[[set[int]], None] | None = None
     """Calls `drop_transfers` on the other TP workers."""
+
+    def bind_provenance(self, provenance: Provenance) -> None:
+        """Keep doubted blocks from new requests. Called on the scheduler side."""
+        StampedOffloads(self.scheduler.manager, provenance, self._get_request)
+
+    def _get_request(self, context: ReqContext) -> Request:
+        return self.scheduler._req_status[context.req_id].req
 
     def on_steps_aborted(self) -> None:
         """Cancel all transfers in flight, and keep the completed blocks. Called on the scheduler side."""

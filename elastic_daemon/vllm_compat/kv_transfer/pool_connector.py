@@ -26,6 +26,7 @@ from elastic_daemon.kv_pool.limits import MIN_TOKENS
 from elastic_daemon.vllm_compat.kv_transfer.offloading import ElasticOffloadingConnector
 from elastic_daemon.vllm_compat.kv_transfer.pool_saver import BlockSaver
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import OPTIONS_KEY, BlockCopy, PoolManager, PoolOptions
+from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 from elastic_daemon.wire.engine_ids import is_retry_attempt
 
 log = structlog.get_logger(__name__)
@@ -88,6 +89,10 @@ class PoolConnector(ElasticOffloadingConnector):
             log.warning("kv_segment_missing", reason=str(error), effect="this rank's requests are not protected")
         else:
             log.info("kv_segment_created", blocks=slots, bytes=pool.layout.file_bytes(slots))
+
+    def bind_provenance(self, provenance: Provenance) -> None:
+        self._saver.provenance = provenance
+        self._manager.may_read = lambda context, stamp: provenance.may_read(self._get_request(context), stamp)
 
     def _has_unique_hashes(self, request: Request) -> bool:
         """Without prefix caching, vLLM identifies a multimodal input by a counter instead of by its content."""

@@ -6,6 +6,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -14,6 +15,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.kv_pool.pool import Pool
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import BlockCopy
+from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 
 BLOCKS_PER_BATCH: Final = 64
 """Bounds the work that a request spends on finding out that the segment is still full."""
@@ -51,6 +53,7 @@ class BlockSaver:
         self._groups, self._tokens_per_hash = config.kv_group_configs, config.tokens_per_hash
         self._block_size: int = min(group.tokens_per_block for group in self._groups)
         self._min_tokens = max(min_tokens, self._block_size)
+        self.provenance = Provenance()  # the scheduler replaces this
         self._progress: dict[str, Progress] = {}
         self._due: deque[list[tuple[Progress, int, int]]] = deque()  # per step in flight, oldest first
 
@@ -120,7 +123,9 @@ class BlockSaver:
         end = min(tokens, start + BLOCKS_PER_BATCH * self._block_size)
         blocks = {key: block for key, *block in self._iter_blocks(progress.request, start, end)}
         positions = [position for _, _, position in blocks.values()]
-        reserved = self._pool.reserve(progress.request.request_id, list(blocks), positions)
+        request = progress.request
+        stamp, may_read = self.provenance.stamp(request), partial(self.provenance.may_read, request)
+        reserved = self._pool.reserve(request.request_id, list(blocks), positions, stamp, may_read)
         if progress.last_key is not None and not self._is_stored(progress.last_key):
             # The pool was reset, or has evicted the prefix from its end.
             self._pool.discard(reserved.values())

@@ -6,6 +6,7 @@ import hashlib
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -88,19 +89,23 @@ class PoolManager(OffloadingManager):
         self.pool = pool
         self.loads: dict[str, list[Location]] = {}
         """The blocks that each request is loading."""
+        self.may_read: Callable[[ReqContext, int], bool] = lambda _context, _stamp: True
+
+    def _find(self, key: OffloadKey, context: ReqContext) -> Location | None:
+        return self.pool.find(key, partial(self.may_read, context))
 
     def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
         return RequestOffloadingContext()
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
-        return LookupResult.MISS if self.pool.find(key) is None else LookupResult.HIT
+        return LookupResult.MISS if self._find(key, req_context) is None else LookupResult.HIT
 
     def get_load_source(self, key: OffloadKey, req_context: ReqContext) -> CacheHitSource:
         return CacheHitSource.HOST
 
     def prepare_load(self, keys: Collection[OffloadKey], req_context: ReqContext) -> PoolLoadSpec:
         """Locate blocks that were just looked up. A slot that is reused before the read fails its checksum."""
-        locations = [location for key in keys if (location := self.pool.find(key)) is not None]
+        locations = [location for key in keys if (location := self._find(key, req_context)) is not None]
         assert len(locations) == len(keys), "the pool does not change between a lookup and its load"
         self.loads[req_context.req_id] = locations
         return PoolLoadSpec([get_offload_group_idx(key) for key in keys], locations)

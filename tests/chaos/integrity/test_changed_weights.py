@@ -8,6 +8,7 @@ import secrets
 import signal
 from collections.abc import Iterator
 
+import httpx
 import pytest
 from safetensors.torch import load_file
 
@@ -24,7 +25,15 @@ from tests.chaos.integrity.corruption import (
     wait_for_finding,
 )
 from tests.chaos.integrity.process_memory import flip_bit_in_copies
-from tests.e2e.cluster import Cluster, Stream, assert_correct_output, assert_same, run_streams, under_load
+from tests.e2e.cluster import (
+    START_TIMEOUT_S,
+    Cluster,
+    Stream,
+    assert_correct_output,
+    assert_same,
+    run_streams,
+    under_load,
+)
 
 pytestmark = pytest.mark.chaos
 
@@ -116,6 +125,44 @@ def test_moved_request_gets_no_damaged_blocks_from_the_kv_pool(cluster: Cluster)
     before = moved_tokens(cluster)["restored"]
     assert_same(run_streams(cluster, [long_prompt(0)], 60, lambda: cluster.kill(0), rank=0, cache_salt=salt), reference)
     cluster.wait_for(lambda: moved_tokens(cluster)["restored"] - before > 0.8 * PROMPT_TOKENS, 10)
+
+
+def complete(cluster: Cluster, salt: str) -> dict:
+    """Return rank 0's response to a long prompt."""
+    body = {"model": "tiny-moe", "prompt": long_prompt(0), "max_tokens": 4, "temperature": 0, "logprobs": 0}
+    url, headers = f"{cluster.url}/v1/completions", {"X-data-parallel-rank": "0"}
+    return httpx.post(url, json=body | {"cache_salt": salt}, headers=headers, timeout=90).raise_for_status().json()
+
+
+def logprobs(response: dict) -> list[float]:
+    return response["choices"][0]["logprobs"]["token_logprobs"]
+
+
+def test_damaged_rank_that_dies_unchecked_leaves_no_wrong_blocks(cluster: Cluster) -> None:
+    right = pytest.approx(logprobs(complete(cluster, secrets.token_hex())), abs=1e-3)
+    for _ in range(5):  # the daemon may find the damage first
+        corrupt(cluster, 1, Corruption("finite"))
+        damaged = logprobs(complete(cluster, salt := secrets.token_hex()))
+        cluster.kill(1)
+        cluster.wait_for(lambda: cluster.events("rank_excluded"))
+        cluster.wait_until_ok(START_TIMEOUT_S)
+        if not cluster.events(FINDING):
+            break
+        forget_findings(cluster)
+    assert damaged != right and not cluster.events(FINDING)
+    assert logprobs(complete(cluster, salt)) == right
+
+
+def test_damage_is_found_before_a_drain_and_the_responses_are_named(cluster: Cluster) -> None:
+    right = pytest.approx(logprobs(complete(cluster, secrets.token_hex())), abs=1e-3)
+    injection = corrupt(cluster, 1, Corruption("finite"))
+    response = complete(cluster, salt := secrets.token_hex())
+    httpx.post(f"{cluster.url}/ranks/1/drain", json={}, timeout=60).raise_for_status()
+    finding = wait_for_finding(cluster, 1, injection)
+    assert finding["responses"] == len(finding["request_ids"]) and finding["responses_complete"]
+    assert response["id"] in finding["request_ids"] or logprobs(response) == right
+    assert logprobs(complete(cluster, salt)) == right
+    forget_findings(cluster).wait_until_ok(START_TIMEOUT_S)
 
 
 def test_repeat_excludes_the_gpu_until_it_is_released(cluster: Cluster) -> None:

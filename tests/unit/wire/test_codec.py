@@ -76,6 +76,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         f.FrontendStats(3, {0: 1, 2: 2}, 4, "the queue is full", (0.25, 1.0)),
         f.FrontendStats(9, {0: 9}, 0, None, (), load=p.LoadSampled(1, 4, 9, 4, 5, 1, 0.5, 0.25, 1.5, 0.02)),
         f.RequestsLost(2, "no capacity"),
+        f.ResponsesListed(1, 2, ("cmpl-a",), complete=True),
         f.Drained(),
     ),
     f.ToFrontend: (
@@ -84,6 +85,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         f.RankExitCause(7, crashed=True),
         f.Drain(5.0),
         p.CheckFinished(1),
+        f.ListResponses(1, 1e9),
     ),
     z.ToZygote: (
         z.Configure(("--model", "m"), 4, 6, 2, Device.CPU, 1),

@@ -170,10 +170,11 @@ def test_rank_that_finds_corruption_after_its_regroup_does_not_resume(core, fenc
 @pytest.mark.parametrize("changed", [True, False])
 def test_worker_drops_its_requests_with_a_new_cache_generation(core, changed):
     core.worker = mock.Mock(**{"connect.side_effect": PeerLost("timed out")})
-    core.scheduler = SimpleNamespace(set_cache_generation=lambda generation: changed and generation == 3)
+    core.scheduler = mock.Mock(set_cache_generation=lambda generation: changed and generation == 3)
     core._page, core._store, core._control, core.plan = mock.Mock(), mock.Mock(), mock.Mock(), SimpleNamespace(rank=1)
     core._regroup(p.Regroup(1, 5, (1,), Placement(2, {1: np.array([[0, 1]])}), (), cache_generation=3))
     assert core.worker.clear_requests.called == changed
+    core.scheduler.begin_epoch.assert_called_once_with(5, ())
 
 
 def test_checks_continue_while_the_engine_polls_without_stepping(core, monkeypatch):
