@@ -200,6 +200,7 @@ def test_heads_keep_the_commit_that_the_ranks_serve(socket_dir):
             api.unreachable.discard(name)
             leader.process.terminate()
             standby.wait_until_ok(START_TIMEOUT_S)
+            standby.url = standby.health()["url"]
             assert rank_pids(standby) == pids
             assert_correct_output(standby)
             return standby
