@@ -27,6 +27,20 @@ if ! command -v helm >/dev/null; then
     { echo "[tools] missing: helm (install it, or run this as root with micromamba on the PATH)" >&2; exit 1; }
 fi
 
+# Only the program is unpacked, because installing the package would start a web server.
+install_nginx() (
+  directory=$(mktemp -d) && trap 'rm -rf "$directory"' EXIT && cd "$directory" &&
+    timeout "$TIMEOUT_S" apt-get -o Acquire::Retries=3 update -qq >/dev/null &&
+    timeout "$TIMEOUT_S" apt-get -o Acquire::Retries=3 -o APT::Sandbox::User=root download -qq nginx &&
+    dpkg -x nginx_*.deb . && install usr/sbin/nginx /usr/local/bin/nginx
+)
+
+if ! command -v nginx >/dev/null; then
+  echo "[tools] installing: nginx"
+  [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null && install_nginx ||
+    { echo "[tools] missing: nginx (install it, or run this as root on Debian or Ubuntu)" >&2; exit 1; }
+fi
+
 [ -n "$(missing)" ] || exit 0
 if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
   echo "[tools] missing: $(missing | tr '\n' ' ')(Debian and Ubuntu, as root: apt-get install ${PACKAGES[*]})" >&2

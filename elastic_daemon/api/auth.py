@@ -6,11 +6,13 @@ because its directory is private.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import hmac
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from ipaddress import ip_address
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -19,6 +21,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import error_response
 from elastic_daemon.api.listeners import is_loopback
+from elastic_daemon.api.local_caller import find_caller_objection
 from elastic_daemon.api.paths import EXPENSIVE_PATHS, is_control_path, is_dashboard_path, needs_admin
 from elastic_daemon.settings.schema import Settings
 
@@ -28,6 +31,10 @@ STATUS_ONLY_PATH = "/health"
 """Without a key, this route returns only its `status` field."""
 
 ADMIN_HINT = "Set $ELASTIC_ADMIN_KEY (or --admin-key) for the daemon, or use the Unix socket in its runtime directory"
+REBINDING_REASON = (
+    "without a key, Host must be localhost or an IP address, so that web pages cannot use the daemon. "
+    "Start with --api-key, or have the proxy send the daemon's address as Host"
+)
 AUTH_CHALLENGE = {"WWW-Authenticate": 'Bearer realm="elastic-daemon"'}
 
 
@@ -52,21 +59,44 @@ class AuthRules:
         return self.admin_key is not None and _matches_any_key(authorization, (self.admin_key,))
 
     def check(self, method: str, path: str, headers: Headers) -> AuthFailure | None:
-        """Return why a request must be rejected, or None if it is allowed."""
+        """Return why a request's headers are rejected, or None. For admin routes, `check_caller` must pass too."""
         if needs_admin(method, path):
             failure = self._check_admin_key(headers.get("authorization"))
             return failure or self._check_browser_headers(headers, has_body=path not in EXPENSIVE_PATHS)
-        if path in UNAUTHENTICATED_PATHS or path == STATUS_ONLY_PATH or is_dashboard_path(path):
+        if path in UNAUTHENTICATED_PATHS or path == STATUS_ONLY_PATH:
             return None
+        if is_dashboard_path(path) and (self.keys or self.admin_key is not None):
+            return None  # the page asks for the key
         is_preflight = method == "OPTIONS" and "origin" in headers and "access-control-request-method" in headers
         if is_preflight and not is_control_path(path):
             return None  # a CORS preflight carries no credentials, and vLLM's middleware answers it
         has_key = self.has_key(get_authorization(headers))
         if self.keys:
             return None if has_key else AuthFailure(401, "a valid API key is required")
-        if is_control_path(path) and not self.loopback and not has_key:
+        if has_key:
+            return None
+        if self._may_be_rebound(headers):
+            return AuthFailure(403, REBINDING_REASON)
+        if is_control_path(path) and not self.loopback and not is_dashboard_path(path):
             return AuthFailure(403, "this route requires an API key on a non-loopback address. Start with --api-key")
         return None
+
+    async def check_caller(self, scope: Scope) -> AuthFailure | None:
+        """Without an admin key, reserve admin routes for those who could also signal the daemon's processes."""
+        if self.admin_key is None and (objection := await find_caller_objection(scope)) is not None:
+            return AuthFailure(403, f"this route requires an admin key, because {objection}. {ADMIN_HINT}")
+        return None
+
+    def may_read_state(self, headers: Headers) -> bool:
+        return self.has_key(get_authorization(headers)) or not (self.keys or self._may_be_rebound(headers))
+
+    def _may_be_rebound(self, headers: Headers) -> bool:
+        """After DNS rebinding a page reaches this port as its own origin, and sends its own name as Host."""
+        names = [host.lower() for host in headers.getlist("host") if _is_dns_name(host)]
+        if not names or self.loopback:
+            return bool(names)
+        # Other addresses have names of their own. Only a page sends Origin, which it can at most turn into `null`.
+        return any(_origin_authority(origin) in (None, *names) for origin in headers.getlist("origin"))
 
     def _check_admin_key(self, authorization: str | None) -> AuthFailure | None:
         if self.admin_key is not None:
@@ -75,9 +105,9 @@ class AuthRules:
             if self.has_key(authorization):
                 return AuthFailure(403, "this route requires the admin key, not an API key")
             return AuthFailure(401, "the admin key is required")
-        if not self.loopback:
+        if not self.loopback:  # here the hub relays the clients of worker nodes, as the daemon's user
             return AuthFailure(403, f"control routes require an admin key on a non-loopback address. {ADMIN_HINT}")
-        if self.keys and not self.has_key(authorization):
+        if self.keys and not self.has_key(authorization):  # necessary, but not sufficient: see `check_caller`
             return AuthFailure(401, "a valid API key is required")
         return None
 
@@ -86,7 +116,6 @@ class AuthRules:
         hosts = [host.lower() for host in headers.getlist("host")]
         sites = [site.lower() for site in headers.getlist("sec-fetch-site")]
         has_keys = bool(self.keys) or self.admin_key is not None
-        # After DNS rebinding a page reaches this port, but it has no key and sends its own name as Host.
         if not has_keys and not (len(hosts) == 1 and _is_loopback_authority(hosts[0])):
             return AuthFailure(403, "without a key, control routes accept only localhost or a loopback address as Host")
         # Browsers send Sec-Fetch-Site even where they omit Origin, as for an image, and a page cannot forge it.
@@ -134,6 +163,18 @@ def _is_loopback_authority(authority: str) -> bool:
     return "@" not in authority and name is not None and is_loopback(name)
 
 
+@functools.lru_cache(maxsize=16)  # this runs for every request without a key
+def _is_dns_name(authority: str) -> bool:
+    """Return whether a Host header is anything but an IP address or a name that browsers resolve by themselves."""
+    try:
+        name = urlsplit(f"//{authority}").hostname or ""
+        if name.rpartition(".")[2] != "localhost":
+            ip_address(name)
+    except ValueError:
+        return True
+    return False
+
+
 def _origin_authority(origin: str) -> str | None:
     """Return the `host:port` of an HTTP(S) origin, or None for any other, such as `null`."""
     scheme, separator, authority = origin.lower().partition("://")
@@ -152,12 +193,16 @@ class AuthMiddleware:
         if scope["type"] not in ("http", "websocket"):
             return await self._app(scope, receive, send)
         headers = Headers(scope=scope)
-        if failure := rules.check(scope.get("method", "GET"), scope["path"], headers):
+        method, path = scope.get("method", "GET"), scope["path"]
+        failure = rules.check(method, path, headers)
+        if failure is None and needs_admin(method, path):
+            failure = await rules.check_caller(scope)
+        if failure is not None:
             status, reason = failure
             type_ = "AuthenticationError" if status in (401, 403) else "BadRequestError"
             response = error_response(status, type_, reason, **(AUTH_CHALLENGE if status == 401 else {}))
             return await response(scope, receive, send)
-        if scope["path"] == STATUS_ONLY_PATH and rules.keys and not rules.has_key(get_authorization(headers)):
+        if path == STATUS_ONLY_PATH and not rules.may_read_state(headers):
             send = _StatusOnlySender(send)
         await self._app(scope, receive, send)
 

@@ -25,7 +25,7 @@ PACKAGES = {
     "ip": "iproute2",
     "dbus-daemon": "dbus",
 }
-"""The Debian package of each program that tests use, except for Helm, which has none."""
+"""The Debian package of each program that tests use, except for Helm and nginx, which scripts/tools.sh unpacks."""
 
 
 def require(*programs: str) -> None:
@@ -67,7 +67,7 @@ def _all_required() -> bool:
 
 
 def _describe_missing(missing: list[str]) -> str:
-    if "helm" in missing:
+    if not PACKAGES.keys() >= set(missing):
         return f"{', '.join(missing)} not installed: bash scripts/tools.sh"
     packages = " ".join(PACKAGES[name] for name in missing)
     return f"{', '.join(missing)} not installed: apt-get install {packages}"

@@ -16,9 +16,9 @@ from elastic_daemon.api.server import EmbeddedServer
 
 
 @contextlib.asynccontextmanager
-async def serving(app: ASGIApp, **kwargs: Any) -> AsyncIterator[tuple[str, int]]:
-    """Serve `app` on a free loopback port and yield its address."""
-    listener = socket.create_server(("127.0.0.1", 0))
+async def serving(app: ASGIApp, listener: socket.socket | None = None, **kwargs: Any) -> AsyncIterator[tuple[str, int]]:
+    """Serve `app` on `listener` or a free loopback port and yield its address."""
+    listener = listener or socket.create_server(("127.0.0.1", 0))
     server = EmbeddedServer(uvicorn.Config(app, http=BoundedHttpProtocol, log_level="error", lifespan="off", **kwargs))
     task = asyncio.create_task(server.serve([listener]))
     while not server.started:

@@ -49,13 +49,23 @@ OPERATOR_READS = (
 )
 
 
+@pytest.fixture(autouse=True)
+def direct_local_caller(monkeypatch):
+    """These requests have no socket. test_local_caller.py has real ones."""
+
+    async def no_objection(scope):
+        return None
+
+    monkeypatch.setattr("elastic_daemon.api.auth.find_caller_objection", no_objection)
+
+
 def client(rules: AuthRules) -> httpx.AsyncClient:
     async def endpoint(request: Request) -> JSONResponse:
         return JSONResponse({"status": "ok", "secret": "layout"})
 
     methods = ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"]
     app = AuthMiddleware(Starlette(routes=[Route("/{path:path}", endpoint, methods=methods)]), rules)
-    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test")
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost")
 
 
 async def statuses(rules: AuthRules, key: str | None = None) -> dict[str, int]:
@@ -386,6 +396,33 @@ async def test_rejections_name_what_is_missing() -> None:
     assert "admin key" in (api_key_only := await reason(admin, authorization=f"Bearer {API_KEY}"))
     assert "API key" in api_key_only
     assert "application/json" in await reason(admin, authorization=f"Bearer {ADMIN_KEY}")
+
+
+@pytest.mark.parametrize("host", ["evil.example:8000", "localhost.evil.example", "127.0.0.1.evil.example", "[::1"])
+async def test_a_rebound_page_gets_only_the_probes(host):
+    keyless = AuthRules((), loopback=True)
+    for path in (*PATHS, *OPERATOR_READS, *DASHBOARD_PATHS):
+        response = await send_request(keyless, "GET", path, {"Host": host})
+        assert response.status_code == (200 if path in ("/health", "/livez", "/readyz", "/metrics") else 403), path
+    assert (await send_request(keyless, "GET", "/health", {"Host": host})).json() == {"status": "ok"}
+    admin_only = AuthRules((), loopback=True, admin_key=ADMIN_KEY)
+    assert await operation_status(admin_only, "/v1/completions", host=host) == 403
+    for rules, key in ((admin_only, ADMIN_KEY), (AuthRules((API_KEY,), loopback=True), API_KEY)):
+        assert await operation_status(rules, "/v1/completions", host=host, authorization=f"Bearer {key}") == 200
+        assert await operation_status(rules, "/dashboard", "GET", host=host) == 200
+
+
+@pytest.mark.parametrize("host", [*LOOPBACK_HOSTS, "0.0.0.0:8000", "10.0.0.1:8000", "llm.localhost"])
+async def test_hosts_that_cannot_be_rebound_need_no_key(host):
+    assert await operation_status(AuthRules((), loopback=True), "/v1/completions", host=host) == 200
+
+
+async def test_a_rebound_page_cannot_generate_on_another_address():
+    async def generate(**headers):
+        return await operation_status(AuthRules((), loopback=False), "/v1/completions", host="name:8000", **headers)
+
+    assert await generate(origin="http://name:8000") == await generate(origin="null") == 403
+    assert await generate() == await generate(origin="https://chat.example") == 200, "CORS governs other origins"
 
 
 def test_repr_hides_keys() -> None:

@@ -28,7 +28,9 @@ def client(allowed: dict[str, Any], keys: tuple[str, ...] = ("one",), root: str 
     app = Starlette(routes=[Route("/{path:path}", echo, methods=METHODS)])
     guarded = SizeLimitMiddleware(AuthMiddleware(app, AuthRules(keys, loopback=True)), 2000)
     stack = PathAliasMiddleware(ErrorCorsMiddleware(guarded, {**CORS_DEFAULTS, **allowed}), root)
-    return httpx.AsyncClient(transport=httpx.ASGITransport(stack), base_url="http://test", headers={"Origin": ORIGIN})
+    return httpx.AsyncClient(
+        transport=httpx.ASGITransport(stack), base_url="http://localhost", headers={"Origin": ORIGIN}
+    )
 
 
 async def test_errors_have_cors_headers_for_allowed_origins() -> None:
@@ -97,7 +99,7 @@ async def test_browser_is_redirected_to_the_dashboard() -> None:
         for path in ("/", "/dashboard/"):
             redirect = await http.get(path, headers=accept)
             assert redirect.status_code == 307
-            assert str(redirect.next_request.url if redirect.next_request else "") == "http://test/dashboard"
+            assert str(redirect.next_request.url if redirect.next_request else "") == "http://localhost/dashboard"
 
 
 async def test_auth_checks_the_resolved_path() -> None:

@@ -1,0 +1,150 @@
+"""Without an admin key, only a direct caller of the daemon's user or root gets admin routes. All sockets are real."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import ssl
+import subprocess
+
+import httpx
+import pytest
+from starlette.responses import JSONResponse
+
+from elastic_daemon.api import local_caller
+from elastic_daemon.api.auth import AuthMiddleware, AuthRules
+from elastic_daemon.api.local_caller import TcpSocket, find_tcp_socket
+from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.supervisor.http_servers import HttpServers
+from tests.support.certificates import write_ca_signed
+from tests.support.tools import require
+from tests.unit.api.http_server import serving
+
+SCALE = "/scale_elastic_ep"
+KEY = {"Authorization": "Bearer key"}
+
+NGINX_CONFIG = """
+daemon off; user root root; pid nginx.pid; error_log stderr;
+events {{}}
+http {{
+  access_log off;
+  client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+  server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {upstream}; {directives} }} }}
+}}
+"""
+
+
+async def echo_client(scope, receive, send):
+    await JSONResponse({"client": scope["client"][0]})(scope, receive, send)
+
+
+@contextlib.asynccontextmanager
+async def daemon(host="127.0.0.1", **settings):
+    """Serve as the supervisor does, and yield the port."""
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as listener:
+        tasks = BackgroundTasks(pytest.fail)
+        servers = HttpServers(echo_client, echo_client, [listener], Settings(host=host, **settings), tasks)
+        servers.open_public()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            servers.close()
+            await tasks.drain(30)
+
+
+@contextlib.contextmanager
+def nginx(directory, port, directives):
+    """Yield the URL of an nginx whose workers run as this user. It inherits a socket that is already listening."""
+    require("nginx")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        own_port, fd = listener.getsockname()[1], listener.fileno()
+        listener.setblocking(False)
+        config = NGINX_CONFIG.format(port=own_port, upstream=f"http://127.0.0.1:{port}", directives=directives)
+        (directory / "nginx.conf").write_text(config)
+        command = ["nginx", "-p", str(directory), "-c", "nginx.conf", "-e", "stderr"]
+        with subprocess.Popen(command, pass_fds=[fd], env={**os.environ, "NGINX": f"{fd};"}) as process:
+            try:
+                yield f"http://127.0.0.1:{own_port}"
+            finally:
+                process.terminate()
+
+
+async def post(url, headers=None, verify=False):
+    async with httpx.AsyncClient(verify=verify, trust_env=False, timeout=30) as client:
+        return await client.post(url, json={}, headers=headers)
+
+
+@pytest.mark.parametrize(
+    ("host", "authority"), [("127.0.0.1", "127.0.0.1"), ("::1", "[::1]"), ("127.0.0.1", "[::ffff:127.0.0.1]")]
+)
+async def test_the_daemons_user_needs_no_key(host, authority):
+    async with daemon(host) as port:
+        assert (await post(f"http://{authority}:{port}{SCALE}", {"Host": "localhost"})).status_code == 200
+
+
+async def test_the_daemons_user_needs_no_key_over_tls(tmp_path):
+    certificate = write_ca_signed(tmp_path)
+    async with daemon(ssl_certfile=certificate.cert, ssl_keyfile=certificate.key) as port:
+        context = ssl.create_default_context(cafile=certificate.authority)
+        assert (await post(f"https://localhost:{port}{SCALE}", verify=context)).status_code == 200
+
+
+@pytest.mark.parametrize(("owner", "status"), [(0, 200), (1000, 200), (1001, 403)])
+async def test_an_api_key_does_not_make_another_user_an_admin(monkeypatch, owner, status):
+    monkeypatch.setattr(local_caller, "find_tcp_socket", lambda *ends: find_tcp_socket(*ends)._replace(uid=owner))
+    async with daemon(api_key=("key",)) as port:
+        monkeypatch.setattr(os, "geteuid", lambda: 1000)
+        assert (await post(f"http://127.0.0.1:{port}{SCALE}", KEY)).status_code == status
+        assert (await post(f"http://127.0.0.1:{port}/v1/completions", KEY)).status_code == 200
+
+
+def test_the_kernel_names_the_owner_only_while_the_socket_is_open():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client = socket.create_connection(listener.getsockname())
+        ends = client.getsockname(), client.getpeername()
+        with listener.accept()[0]:
+            with client:
+                assert find_tcp_socket(*ends) == TcpSocket(os.geteuid(), os.fstat(client.fileno()).st_ino)
+            assert find_tcp_socket(*ends) is None
+
+
+@pytest.mark.parametrize("header", ["Forwarded", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-IP", "Via"])
+async def test_forwarding_headers_close_admin_routes_and_never_name_the_peer(header):
+    async with daemon() as port:
+        refused = await post(f"http://127.0.0.1:{port}{SCALE}", {header: "127.0.0.1"})
+        assert refused.status_code == 403 and "forwarding header" in refused.text
+        served = await post(f"http://127.0.0.1:{port}/v1/completions", {header: "127.0.0.9"})
+        assert served.json() == {"client": "127.0.0.1"}
+
+
+@pytest.mark.parametrize("keys", [(), ("key",)])
+@pytest.mark.parametrize(
+    ("directives", "reason"),
+    [("proxy_http_version 1.0;", "HTTP/1.0"), ('proxy_http_version 1.1; proxy_set_header Connection "";', "nginx")],
+)
+async def test_nginx_of_the_same_user_serves_all_but_admin_routes(tmp_path, keys, directives, reason):
+    async with daemon(api_key=keys) as port:
+        with nginx(tmp_path, port, directives) as url:
+            refused = await post(url + SCALE, KEY)
+            assert refused.status_code == 403 and reason in refused.text
+            assert (await post(f"{url}/v1/completions", KEY)).status_code == 200
+            assert (await post(f"http://127.0.0.1:{port}{SCALE}", KEY)).status_code == 200
+
+
+async def test_the_admin_key_works_through_nginx_with_its_own_host(tmp_path):
+    async with daemon(api_key=("other",), admin_key="key") as port:
+        with nginx(tmp_path, port, "proxy_set_header Host llm.example; proxy_set_header Via nginx;") as url:
+            assert (await post(url + SCALE, KEY)).status_code == 200
+
+
+async def test_the_supervisors_relay_does_not_lend_its_user(socket_dir):
+    path = str(socket_dir / "relay.sock")
+    with socket.create_server(path, family=socket.AF_UNIX) as listener:
+        async with (
+            serving(AuthMiddleware(echo_client, AuthRules((), loopback=True)), listener),
+            httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(uds=path)) as client,
+        ):
+            refused = await client.post(f"http://localhost{SCALE}", json={})
+    assert refused.status_code == 403 and "not from a loopback address" in refused.text
