@@ -226,7 +226,7 @@ class Settings(BaseModel):
     queue_timeout: float = _reloadable(600.0, gt=0, description="return 503 if a request would queue more seconds")
     max_body_size: int = _reloadable(64 << 20, ge=1024, description="return 413 for larger request bodies, in bytes")
     max_request_cpu: float = _reloadable(
-        20.0, gt=0, le=3600, description="return 400 if a prompt or grammar takes more seconds of CPU time to process"
+        20.0, gt=0, description="return 400 if a prompt or grammar takes more seconds of CPU time to process"
     )
     max_request_memory: int | None = _reloadable(
         None,

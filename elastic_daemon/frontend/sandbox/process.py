@@ -20,6 +20,8 @@ CPU_TIME_SIGNAL, WALL_TIME_SIGNAL = signal.SIGPROF, signal.SIGALRM
 WALL_TIME_FACTOR = 10
 """A job that waits, such as for a download, may take this many times its CPU limit."""
 
+MAX_TIMER_S = 1e6  # the limit may be infinite
+
 MAX_RETAINED_BYTES = 128 << 20
 """A sandbox that has grown by more, besides its caches, exits after the job. Allocators keep most freed memory."""
 
@@ -85,5 +87,6 @@ def _limit_memory(additional_bytes: int) -> None:
 
 
 def _set_timers(cpu_s: float) -> None:
+    cpu_s = min(cpu_s, MAX_TIMER_S)
     signal.setitimer(signal.ITIMER_PROF, cpu_s)
     signal.setitimer(signal.ITIMER_REAL, WALL_TIME_FACTOR * cpu_s)
