@@ -24,6 +24,7 @@ from watchdog.simulator import Simulator, SimulatorError, driver_environment
 from watchdog.status import STATUS_STALE_S, read_status, render_status, status_age_s
 from watchdog.system.completion import add_completion_command, generate_completion
 from watchdog.system.import_path import prevent_shadowing_in_children
+from watchdog.system.joined_flags import describe_joined_flag
 from watchdog.system.linux import die_with_parent, has_controlling_terminal
 from watchdog.system.logs import configure_logging, log
 from watchdog.system.runtime_dir import default_runtime_dir
@@ -225,7 +226,10 @@ def completion_command(args: argparse.Namespace) -> int:
 
 def main(argv: Sequence[str] | None = None) -> None:
     escape_unencodable_output()
-    args = make_parser().parse_args(argv)
+    parser = make_parser()
+    if (problem := describe_joined_flag(sys.argv[1:] if argv is None else argv)) is not None:
+        parser.error(problem)
+    args = parser.parse_args(argv)
     if argv is None and args.command == "run":  # with `argv`, the process belongs to the caller
         exit_on_stop_signal()
         prevent_shadowing_in_children("watchdog")

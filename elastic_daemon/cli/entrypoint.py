@@ -31,6 +31,7 @@ from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.logs import configure_logging
 from watchdog.system.completion import generate_completion
+from watchdog.system.joined_flags import describe_joined_flag
 from watchdog.system.terminal import escape_unencodable_output, print_error
 
 if TYPE_CHECKING:
@@ -64,6 +65,8 @@ def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> N
         del argv[0]
     try:
         with explain_import_errors():
+            if (problem := describe_joined_flag(argv)) is not None:
+                raise ConfigError(problem)
             if not argv:
                 sys.stderr.write(MISSING_COMMAND_HELP)
                 code = 2

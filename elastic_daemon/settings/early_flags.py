@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Collection, Sequence
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.resolve import CONFIG_FLAG, Layer, extract_vllm_table, table_to_flags
+from elastic_daemon.settings.resolve import CONFIG_FLAG, Layer, extract_vllm_table, reject_joined_flags, table_to_flags
 from elastic_daemon.settings.vllm_flags import flag_arity
 from watchdog.system.text_files import expand_user_path, read_text
 
@@ -78,7 +78,9 @@ def read_vllm_config_file(argv: Sequence[str]) -> Layer:
         text = read_text(path)
     except (OSError, ValueError) as error:
         raise ConfigError(f"{CONFIG_FLAG} {path}: {getattr(error, 'strerror', error)}") from error
-    return from_yaml(text, str(path), ())
+    layer = from_yaml(text, str(path), ())
+    reject_joined_flags(layer)
+    return layer
 
 
 def _flags_from_config_file(argv: Sequence[str]) -> tuple[str, ...]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
@@ -14,6 +16,7 @@ from elastic_daemon.settings.environment import THIRD_PARTY_ENV_VARS
 from elastic_daemon.settings.values import TYPOGRAPHIC_QUOTES, TYPOGRAPHIC_QUOTES_HINT, Tree, to_vllm_value
 from elastic_daemon.settings.vllm_flag_names import ALL_FLAGS, find_flag, is_vllm_flag
 from elastic_daemon.settings.vllm_flags import NON_NEGATABLE_FLAGS, OPTIONAL_VALUE_FLAGS
+from watchdog.system.joined_flags import describe_joined_flag
 
 VLLM_TABLE = "vllm"
 """The TOML table that holds vLLM's flags."""
@@ -27,6 +30,8 @@ TYPO_SIMILARITY = 0.75
 """Other software uses the prefix `ELASTIC_` too, so only names this similar to a setting count as typos."""
 
 FLAG_NAME = re.compile(r"[a-z0-9]\w*")
+
+COMMAND_LINE_SETTINGS = ("engine_flags", "watchdog_flags")
 
 SECRET_FLAGS = ("api_key", "admin_key", "hf_token")
 
@@ -47,6 +52,25 @@ Layer = Mapping[str, SourcedValue]
 def merge_layers(layers: Sequence[Layer]) -> dict[str, SourcedValue]:
     """Merge the layers. Earlier ones take precedence."""
     return {name: entry for layer in reversed(layers) for name, entry in layer.items()}
+
+
+def reject_joined_flags(layer: Layer) -> None:
+    """Raise ConfigError if an entry yields an argument that holds a flag together with other text."""
+    for name, entry in layer.items():
+        if (problem := describe_joined_flag(_to_arguments(name, entry))) is not None:
+            raise ConfigError(f"{entry.label}: {problem}")
+
+
+def _to_arguments(name: str, entry: SourcedValue) -> Sequence[str]:
+    if table := extract_vllm_table({name: entry}):
+        return table_to_flags(table)
+    if isinstance(entry.value, list | tuple):
+        return [str(item) for item in entry.value]
+    if name in COMMAND_LINE_SETTINGS:
+        with contextlib.suppress(ValueError):  # validation reports unbalanced quotes
+            return shlex.split(str(entry.value))
+        return ()
+    return (f"{to_flag(name)}={entry.value}",)
 
 
 def to_flag(name: str) -> str:

@@ -25,6 +25,7 @@ from elastic_daemon.settings.resolve import (
     from_environment,
     from_flags,
     merge_layers,
+    reject_joined_flags,
     strip_quotes,
     table_to_flags,
     to_env_var,
@@ -146,7 +147,11 @@ class SettingsSources:
             from_flags(flags, SETTING_NAMES),
             from_environment(self.environ, SETTING_NAMES, NON_SETTING_ENV_VARS, SECURITY_SETTINGS),
         ]
-        return layers if self.file is None else [*layers, self._file_layer(self.file)]
+        if self.file is not None:
+            layers.append(self._file_layer(self.file))
+        for layer in layers:
+            reject_joined_flags(layer)
+        return layers
 
     def _gpu_limited_ranks(self, settings: Settings, given: Mapping[str, SourcedValue]) -> int | None:
         """Return the number of ranks that fit the GPUs, if the size is not given and the default does not fit."""
