@@ -116,6 +116,11 @@ service:
 podDisruptionBudget:
   enabled: true
 
+# With gpusPerNode: limits what heads may do to pods. It needs Kubernetes 1.30, and the right to create cluster-wide
+# ValidatingAdmissionPolicies. Turn it off only in a namespace that holds nothing but this release.
+admissionPolicy:
+  enabled: true
+
 # Traffic between ranks is not encrypted, so only the release's pods may reach them.
 networkPolicy:
   enabled: true

@@ -20,6 +20,7 @@ import yaml
 from bench.kubernetes.cluster import HOSTS_GAUGE
 from elastic_daemon import __version__
 from elastic_daemon.multinode.tls import load_client_context, load_server_context
+from elastic_daemon.on_kubernetes import decisions
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
@@ -27,7 +28,8 @@ from elastic_daemon.supervisor.systemd import EXIT_TIMEOUT_S
 from tests.support.documents import ROOT, commands
 from tests.support.tools import require
 from tests.unit.cli.test_help import parse_command
-from tests.unit.project.test_kubernetes import validate
+from tests.unit.project.kubernetes_schemas import validate
+from tests.unit.settings.test_joined_flags import JOINED, VALID
 
 CHART = ROOT / "deploy" / "helm" / "elastic-daemon"
 ALERTS = ROOT / "deploy" / "prometheus" / "alerts.yml"
@@ -337,6 +339,7 @@ def test_only_the_scaler_sets_the_number_of_workers() -> None:
         ("timeouts.hold=null", "hold"),
         (r"head.resources.limits.nvidia\.com/gpu=1", "head.resources.limits:"),
         ("extraArgs={--api_key=hunter2}", "--api_key"),
+        ("model=org/model --api-key hunter2", "model: --api-key"),
         ("extraArgs={-tp=2}", "tensorParallelSize"),
         ("extraArgs={--survive-losses=2}", "surviveNodes"),
         ("autoscale.minGpus=16", "autoscale.mode:"),
@@ -353,6 +356,50 @@ def test_only_the_scaler_sets_the_number_of_workers() -> None:
 def test_bad_values_are_refused_by_name(change: str, named: str) -> None:
     result = helm("template", "llm", str(CHART), "--set", f"{MULTI},{change}")
     assert result.returncode and named in result.stderr and "hunter2" not in result.stderr, result.stderr
+
+
+@pytest.mark.parametrize("values", ["extraArgs", "worker.extraArgs"])
+def test_a_flag_and_its_value_in_one_item_are_refused(values):
+    def template(arguments):
+        return helm("template", "llm", str(CHART), "--set", MULTI, "--set-json", f"{values}={json.dumps(arguments)}")
+
+    refused = template(list(JOINED))
+    assert re.findall(rf"- {values}: (\S+) shares one item", refused.stderr) == list(JOINED.values())
+    assert refused.returncode and "hunter2" not in refused.stderr
+    accepted = template([word for arguments in VALID for word in arguments])
+    assert accepted.returncode == 0, accepted.stderr
+
+
+def head_policy(values):
+    [policy] = of_kind(values, "ValidatingAdmissionPolicy")
+    return policy, " ".join(rule["expression"] for rule in policy["spec"]["validations"])
+
+
+@each_multi_node_mode
+def test_admission_policy_binds_the_head_and_allows_its_patches(values):
+    policy, rules = head_policy(values)
+    [binding] = of_kind(values, "ValidatingAdmissionPolicyBinding")
+    assert binding["spec"] == {"policyName": policy["metadata"]["name"], "validationActions": ["Deny"]}
+    [condition] = policy["spec"]["matchConditions"]
+    assert f"'system:serviceaccount:ns:{pods(values)['head']['spec']['serviceAccountName']}'" in condition["expression"]
+    written = {value for name, value in vars(decisions).items() if name.endswith(("_LABEL", "_ANNOTATION"))}
+    assert {key for key in written if f"'{key}'" not in rules} == {decisions.LEASE_LABEL}
+
+
+@pytest.mark.parametrize("name", ["llm", "x" * 45, "x" * 53])
+def test_admission_policy_allows_evicting_only_workers(name):
+    [pattern] = re.findall(r"matches\('(.*?)'\)", head_policy(f"{MULTI},fullnameOverride={name}")[1])
+    assert re.search(pattern, f"{name}-worker-7d9c5b6f48-"[:58] + "x2k4z")
+    for other in (f"{name}-head", f"a{name}-worker", "llm-worker-head", "llm-worker-worker"):
+        assert not re.search(pattern, f"{other}-7d9c5b6f48-"[:58] + "x2k4z")
+
+
+def test_an_old_cluster_must_turn_the_admission_policy_off():
+    template = ("template", "llm", str(CHART), "--kube-version", "1.29.0", "--set")
+    assert "admissionPolicy.enabled:" in helm(*template, MULTI).stderr
+    for values in (SINGLE, f"{MULTI},admissionPolicy.enabled=false"):
+        result = helm(*template, values)
+        assert result.returncode == 0 and "ValidatingAdmissionPolicy" not in result.stdout
 
 
 def test_documented_installations_render() -> None:

@@ -14,7 +14,8 @@ rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [{{ quote $name }}], verbs: [get, update]}
   # To move the labels that the Services select, and to evict a worker that has lost a GPU.
-  - {apiGroups: [""], resources: [pods], verbs: [get, list, patch]}
+  # admission-policy.yaml limits these writes to the release's own pods.
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch]}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -52,6 +52,9 @@
 {{- end }}
 
 {{- if $perNode }}
+  {{- if and .Values.admissionPolicy.enabled (semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version) }}
+    {{- $errors = append $errors "admissionPolicy.enabled: needs Kubernetes 1.30; on an older one, set it to false and give the release a namespace of its own" }}
+  {{- end }}
   {{- if lt (int $timeouts.shutdown) 10 }}
     {{- $errors = append $errors "timeouts.shutdown: must be at least 10, because a stopping head serves until the Service has switched" }}
   {{- end }}
@@ -89,9 +92,18 @@
 {{- if ne $mode "off" }}
   {{- $_ := set $advice "max-ranks" "set gpus" }}
 {{- end }}
-{{- range $values, $args := dict "extraArgs" .Values.extraArgs "worker.extraArgs" .Values.worker.extraArgs }}
+{{- /* As in watchdog/system/joined_flags.py. Messages omit the value, which may be a secret. */}}
+{{- $leadingFlag := `^[\s\pZ]*--?[A-Za-z][\w.+-]*[\s\pZ]|^[\s\pZ]+--[A-Za-z][\w.+-]*` }}
+{{- $buriedFlag := `[\s\pZ=]--((api|admin|hosts)[-_]key([-_]file)?|hf[-_]token|ssl[-_][a-z_-]+)([\s\pZ=]|$)` }}
+{{- range $values, $args := dict "model" (list (.Values.model | default "")) "extraArgs" .Values.extraArgs "worker.extraArgs" .Values.worker.extraArgs }}
+  {{- $previous := "" }}
   {{- range $args }}
-    {{- $flag := regexFind "^-[^= ]*" . }}
+    {{- $leading := ternary "" (regexFind $leadingFlag .) (regexMatch "^--watchdog[-_]flags$" $previous) }}
+    {{- with regexFind `-[\w.+-]+` ($leading | default (regexFind $buriedFlag .)) }}
+      {{- $errors = append $errors (printf "%s: %s shares one item with other text; write %s=VALUE, or two separate items" $values . .) }}
+    {{- end }}
+    {{- $previous = . }}
+    {{- $flag := regexFind `^-[\w.+-]*` . }}
     {{- range $pattern, $text := $advice }}
       {{- if regexMatch (printf "^--?(%s)$" $pattern) (replace "_" "-" $flag) }}
         {{- $errors = append $errors (printf "%s: remove %s; %s" $values $flag $text) }}
