@@ -529,6 +529,9 @@ def import_engine(*, gpuless: bool = False) -> None:
             import elastic_daemon.rank.engine.core
             import elastic_daemon.rank.process
             import elastic_daemon.rank.tensor_parallel.worker_process
+            from elastic_daemon.patches import local_groups
+
+            local_groups.install()
         elastic_daemon.frontend.openai_app.preload_frontend_modules()
 
 

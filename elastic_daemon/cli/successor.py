@@ -34,8 +34,6 @@ from watchdog.system.sd_notify import NotifyConfig
 
 def take_over(handoff: HandoffState, *_: object) -> SupervisorResources:
     """Report readiness to the master process and wait until the old supervisor has exited. Raises StartError."""
-    import torch.distributed  # noqa: F401  # takes 1.5 s, so do it while the old supervisor still runs
-
     from elastic_daemon.supervisor.fingerprint import protocol_fingerprint
 
     link = socket.socket(fileno=handoff.link_fd)

@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import resource
 import socket
 import ssl
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
@@ -36,6 +38,7 @@ from elastic_daemon.wire.node_messages import CLIENT_MARKER, OPEN_ACK, OPEN_DECO
 Address = tuple[str, int]
 
 OPEN_TIMEOUT_S = 5.0  # for a peer to name its endpoint
+MAX_UNKNOWN_PEERS: Final = 4096  # each TLS handshake has a buffer of 256 KiB
 HUB_HANG_TIMEOUT_S: Final = 12.0
 """Killing the hub costs all worker nodes their ranks. By this time they have been given up, unless they are needed."""
 
@@ -54,11 +57,47 @@ def read_head_file(scratch: Path) -> tuple[Address, HeadInfo]:
     return msgspec.json.decode((scratch / STORE_FILE).read_bytes(), type=tuple[Address, HeadInfo])
 
 
+class UnknownPeers:
+    """Limits the connections that have yet to authenticate, so that strangers cannot use up a process's descriptors."""
+
+    def __init__(self) -> None:
+        self._limit = min(resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4, MAX_UNKNOWN_PEERS)
+        self._deadlines: dict[str, dict[asyncio.Timeout, None]] = {}  # by address, oldest first
+        self._count = 0
+
+    @contextlib.asynccontextmanager
+    async def admit(self, connection: socket.socket, timeout_s: float) -> AsyncIterator[None]:
+        """Like `asyncio.timeout`, but at the limit the oldest block of the busiest address times out at once."""
+        address = ""
+        with contextlib.suppress(OSError):  # already reset
+            address = connection.getpeername()[0]
+        if self._count >= self._limit:
+            busiest, deadlines = max(self._deadlines.items(), key=lambda item: len(item[1]))
+            self._remove(busiest, oldest := next(iter(deadlines)))
+            if not oldest.expired():
+                oldest.reschedule(0)
+        async with asyncio.timeout(timeout_s) as deadline:
+            self._deadlines.setdefault(address, {})[deadline] = None
+            self._count += 1
+            try:
+                yield
+            finally:
+                self._remove(address, deadline)
+
+    def _remove(self, address: str, deadline: asyncio.Timeout) -> None:
+        if deadline in (deadlines := self._deadlines.get(address, {})):
+            del deadlines[deadline]
+            self._count -= 1
+            if not deadlines:
+                del self._deadlines[address]
+
+
 class Hub:
     def __init__(self, runtime_dir: Path, context: ssl.SSLContext, public_address: Address) -> None:
         self._runtime_dir = runtime_dir
         self._context = context
         self._public_address = public_address
+        self._unknown = UnknownPeers()
         self.proxy_pool = ClientProxyPool(partial(self._proxy_connection, CLIENT_OPEN_TIMEOUT_S))
 
     async def serve(self, listener: socket.socket) -> None:
@@ -66,7 +105,7 @@ class Hub:
 
     async def _on_connection(self, connection: socket.socket) -> None:
         try:
-            async with asyncio.timeout(OPEN_TIMEOUT_S):
+            async with self._unknown.admit(connection, OPEN_TIMEOUT_S):
                 await wait_readable(connection)
             if is_client := connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == CLIENT_MARKER:
                 connection.recv(1)
@@ -82,9 +121,11 @@ class Hub:
     ) -> None:
         # If the endpoint is down or the peer is not one of our nodes, close the connection without a response.
         with contextlib.ExitStack() as stack, contextlib.suppress(OSError, ValueError):
-            async with asyncio.timeout(open_timeout_s):
+            started_at = asyncio.get_running_loop().time()
+            async with self._unknown.admit(connection, open_timeout_s):
                 peer = await StreamPair.from_accepted(connection, self._context)
                 stack.callback(peer.close)
+            async with asyncio.timeout_at(started_at + open_timeout_s):
                 enable_keepalive(peer.writer)
                 if (request := OPEN_DECODER.decode(await peer.reader.readline())) is None:
                     return

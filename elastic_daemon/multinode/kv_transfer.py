@@ -12,7 +12,9 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import cast
 
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
@@ -20,6 +22,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.kv_pool.directory import affordable_bytes, segment_path
 from elastic_daemon.kv_pool.segment import Segment
 from elastic_daemon.kv_pool.transfer import Stream, receive_blocks, send_blocks
+from elastic_daemon.multinode.handshakes import HandshakeListener
 from elastic_daemon.multinode.rank_proxy import CONNECT_TIMEOUT_S
 from elastic_daemon.multinode.tls import load_client_context, load_server_context
 from elastic_daemon.process.runtime_dir import RuntimePaths
@@ -54,9 +57,9 @@ class KvEndpoint:
                 raise OSError(f"the {'source' if isinstance(command, SendKv) else 'destination'} has no KV pool")
             if isinstance(command, SendKv):
                 return await run_in_daemon_thread(lambda: self._send(command, key, deadline))
-            with socket.create_server((self._address(), 0)) as listener:
-                self._report(KvPortOpened(command.transfer, *listener.getsockname()))
-                ended = await run_in_daemon_thread(lambda: self._receive(command, listener, key, deadline))
+            with _listen_for_nodes(address := self._address(), key) as listener:
+                self._report(KvPortOpened(command.transfer, address, listener.port))
+                ended = await run_in_daemon_thread(lambda: self._receive(command, listener, deadline))
         except (OSError, MemoryError, ConfigError) as error:
             ended = KvTransferEnded(command.transfer, error=_describe(error))
         self._report(ended)
@@ -76,11 +79,11 @@ class KvEndpoint:
             with contextlib.suppress(OSError):  # from here on the destination reports, with what has arrived
                 send_blocks(stream, segment, directory)
 
-    def _receive(self, command: ReceiveKv, listener: socket.socket, key: Path, deadline: float) -> KvTransferEnded:
+    def _receive(self, command: ReceiveKv, listener: HandshakeListener[None], deadline: float) -> KvTransferEnded:
         directory = self._runtime.kv_pool_dir
         sizes: list[int] = []
         try:
-            with _accept_node(listener, load_server_context(key), deadline) as connection:
+            with _accept_node(listener, deadline) as connection:
                 stream = Stream(connection, deadline)
                 stream.send(OPEN_ACK)
                 budget_bytes = affordable_bytes(directory, self._budget_bytes())
@@ -90,14 +93,17 @@ class KvEndpoint:
         return KvTransferEnded(command.transfer, len(sizes), sum(sizes))
 
 
-def _accept_node(listener: socket.socket, context: ssl.SSLContext, deadline: float) -> ssl.SSLSocket:
+def _listen_for_nodes(address: str, key: Path) -> HandshakeListener[None]:
+    wrap = partial(load_server_context(key).wrap_socket, server_side=True, do_handshake_on_connect=False)
+    return HandshakeListener(address, lambda connection: cast(ssl.SSLSocket, connection).do_handshake(), wrap)
+
+
+def _accept_node(listener: HandshakeListener[None], deadline: float) -> socket.socket:
     """Return the first connection that has the nodes' key. Raises OSError."""
     while (remaining_s := deadline - time.monotonic()) > 0:
-        listener.settimeout(remaining_s)
-        plain, _ = listener.accept()
-        with plain, contextlib.suppress(OSError):
-            plain.settimeout(CONNECT_TIMEOUT_S)
-            return context.wrap_socket(plain, server_side=True)
+        listener.poll(remaining_s)
+        for _, connection in listener.take():
+            return connection
     raise TimeoutError("timed out")
 
 

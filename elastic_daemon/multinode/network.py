@@ -34,8 +34,8 @@ def listen_on_loopback() -> socket.socket:
     is rarely in /etc/hosts, so each new rank and supervisor would wait for DNS.
     """
     if _has_ipv6():
-        return socket.create_server(("::1", 0), family=socket.AF_INET6, backlog=128)
-    return socket.create_server(("127.0.0.1", 0), backlog=128)
+        return socket.create_server(("::1", 0), family=socket.AF_INET6, backlog=socket.SOMAXCONN)
+    return socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
 
 
 def _has_ipv6() -> bool:

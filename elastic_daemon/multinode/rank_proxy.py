@@ -18,8 +18,9 @@ from typing import Any, Final, NamedTuple
 
 from elastic_daemon.controller.head_failover import HeadInfo
 from elastic_daemon.multinode.client_proxy import CLIENT_OPEN_TIMEOUT_S
+from elastic_daemon.multinode.loopback_peer import is_own_user
 from elastic_daemon.multinode.network import listen_on_loopback
-from elastic_daemon.multinode.relay import StreamPair, enable_keepalive, get_unacked_s, relay
+from elastic_daemon.multinode.relay import StreamPair, accept_forever, enable_keepalive, get_unacked_s, relay
 from elastic_daemon.process.runtime_dir import RuntimeDir
 from elastic_daemon.wire.codec import InvalidMessage, encode
 from elastic_daemon.wire.control_server import get_stream_credentials
@@ -149,9 +150,10 @@ class RankProxy:
             path = str(runtime.stable_path / f"{endpoint}.sock")
             self._servers.append(await asyncio.start_unix_server(partial(self._accept, endpoint), path))
             os.chmod(path, 0o600)
-        store = await asyncio.start_server(partial(self._accept, "store"), sock=listen_on_loopback())
-        self._servers.append(store)
-        self.store_host, self.store_port, *_ = store.sockets[0].getsockname()
+        store = listen_on_loopback()
+        self.store_host, self.store_port, *_ = store.getsockname()
+        self._relay_tasks.add(accepting := asyncio.create_task(accept_forever(store, self._accept_store)))
+        accepting.add_done_callback(lambda _: store.close())
 
     async def probe(self) -> tuple[HeadInfo, str] | None:
         """Return the head that responds at the configured address, with its IP address."""
@@ -195,6 +197,13 @@ class RankProxy:
             task.cancel()
         if self._relay_tasks:
             await asyncio.wait(self._relay_tasks)
+
+    async def _accept_store(self, connection: socket.socket) -> None:
+        """Refuse other users here, because the head node sees all relayed connections as its own."""
+        if not is_own_user(connection):
+            return connection.close()
+        with contextlib.suppress(OSError):
+            self._accept("store", *await StreamPair.from_accepted(connection))
 
     def _accept(self, endpoint: Endpoint, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(self._relay_connection(endpoint, StreamPair(reader, writer)))

@@ -489,6 +489,10 @@ _PATCHES = (
           "FastAPI reads a route's source file at its first call, so hung storage would block the event loop.",
           test="contract/frontend/test_openai_app.py", remove_when="FastAPI reads the source only to report an error"),
 
+    Patch("process.single_member_groups", "torch.distributed:init_process_group,new_group",
+          "vLLM creates Gloo groups that contain only the worker itself. Each would listen on a TCP port, and leak a "
+          "descriptor for every connection. They get a backend without sockets.",
+          test="contract/patches/test_local_groups.py", remove_when="Gloo opens no port for a group of one"),
     Patch("process.no_ray", "sys:modules",
           "vLLM imports Ray wherever it is installed. That takes a second, and no rank uses it.",
           test="contract/patches/test_zygote.py", remove_when="vLLM imports Ray only when it is used"),

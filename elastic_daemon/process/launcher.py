@@ -147,6 +147,7 @@ def child_environment(interface: str | None = None) -> dict[str, str]:
     }
     # Every group would rendezvous at this address, even the single-member groups that ranks create at startup.
     env.pop("NCCL_COMM_ID", None)
+    env.pop("VLLM_DISTRIBUTED_USE_SPLIT_GROUP", None)  # with it, those groups would listen on Gloo's ports
     if env.get("VLLM_NO_USAGE_STATS", "").strip().lower() not in FALSE_VALUES:
         env["VLLM_NO_USAGE_STATS"] = "1"  # with `true`, vLLM would still send them
     # Put our virtual environment first, as if it were activated: compiling kernels at startup needs `ninja`.

@@ -2,24 +2,38 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import secrets
+import socket
+import threading
 
-from elastic_daemon.errors import explain_import_errors
+from elastic_daemon.multinode.loopback_peer import is_own_user
 from elastic_daemon.multinode.network import listen_on_loopback
+from elastic_daemon.multinode.relay import StreamPair, accept_forever
+from elastic_daemon.supervisor.store_protocol import Client, KeyValueStore
 from elastic_daemon.wire.rank_messages import Rendezvous
 
 
 class RendezvousStore:
-    """A torch TCPStore on a loopback socket. Left to itself, torch would listen on all interfaces."""
+    """Serves torch's TCPStore clients of this user, in a thread, until the process exits.
+
+    NCCL's process groups need that client, which knows only TCP and has no credentials. torch's own server would let
+    any local user read the groups' secrets and redirect a regroup.
+    """
 
     def __init__(self) -> None:
-        """Raise ElasticError if torch is missing or broken."""
-        with explain_import_errors():
-            from torch.distributed import TCPStore  # imported late, because it takes a second
-
         listener = listen_on_loopback()
         host, port, *_ = listener.getsockname()
-        # The prefix separates this run's keys from stray ones of another run that used the same port. It is not a
-        # secret: any local user can connect and list the keys.
+        # The prefix separates this run's keys from stray ones of another run that used the same port.
         self.address = Rendezvous(host, port, secrets.token_hex(16))
-        self._store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+        self._store = KeyValueStore()
+        serving = accept_forever(listener, self._on_connection)
+        threading.Thread(target=asyncio.new_event_loop().run_until_complete, args=(serving,), daemon=True).start()
+
+    async def _on_connection(self, connection: socket.socket) -> None:
+        if not is_own_user(connection):
+            return connection.close()
+        with contextlib.suppress(OSError), contextlib.closing(await StreamPair.from_accepted(connection)) as streams:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await self._store.serve(Client(*streams))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
 
 from elastic_daemon.api.listeners import bind_listener
@@ -53,7 +52,4 @@ def run_master(
         runtime.close()
         raise
     warn_if_loopback_in_container(settings, environ)
-    # This takes 1.5 s. Here it overlaps with the zygote's start, and every forked supervisor inherits it.
-    with contextlib.suppress(Exception):  # the supervisor reports it
-        import torch.distributed  # noqa: F401
     return master.run()

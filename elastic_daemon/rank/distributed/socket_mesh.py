@@ -18,11 +18,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
+from functools import partial
 from typing import cast
 
 from torch.distributed import DistStoreError, Store
 
 from elastic_daemon.errors import PeerLost
+from elastic_daemon.multinode.handshakes import HandshakeListener
 from elastic_daemon.multinode.network import get_interface_address
 
 CONNECT_TIMEOUT_S = 2.5  # Linux retransmits a SYN after 1 s, and since 6.5 also after 2 s
@@ -142,21 +144,25 @@ def connect_mesh(store: Store, group_rank: int, group_size: int, is_aborted: Cal
             raise PeerLost("aborted while waiting")
         if time.monotonic() > deadline:
             raise PeerLost(f"{group_size - 1 - len(sockets)} peers did not join within {RENDEZVOUS_TIMEOUT_S:g} s")
+        if listener is not None:
+            listener.poll(0)
 
+    listener: HandshakeListener[int] | None = None
     sockets: dict[int, socket.socket] = {}
     with contextlib.ExitStack() as opened, contextlib.ExitStack() as listening:
         check_abort()
         if group_rank < group_size - 1:
             address = get_interface_address(os.environ.get(INTERFACE_ENV, "lo"))
             token = secrets.token_bytes(TOKEN_BYTES)
-            listener = listening.enter_context(socket.create_server((address, 0), backlog=group_size))
-            listener.setblocking(False)
-            store.set(str(group_rank), f"{address} {listener.getsockname()[1]} {token.hex()}")
+            listener = listening.enter_context(HandshakeListener(address, partial(_read_handshake, token)))
+            store.set(str(group_rank), f"{address} {listener.port} {token.hex()}")
         for peer, sock in _connect_to_peers(_get_endpoints(store, group_rank, check_abort), group_rank, check_abort):
             sockets[peer] = opened.enter_context(sock)
-        if group_rank < group_size - 1:
-            for peer, sock in _accept_peers(listener, token, group_size - 1 - group_rank, check_abort):
-                sockets[peer] = opened.enter_context(sock)
+        if listener is not None:
+            while len(sockets) < group_size - 1:
+                check_abort()
+                listener.poll(POLL_INTERVAL_S)
+                sockets.update((peer, opened.enter_context(sock)) for peer, sock in listener.take())
             # Delete the key only on success. After a failure, a peer that has just seen it would block on reading it.
             with contextlib.suppress(RuntimeError):  # the group is complete even if the store is gone
                 store.delete_key(str(group_rank))
@@ -206,31 +212,16 @@ def _connect_to_peers(
                 yield peer, sock
 
 
-def _accept_peers(
-    listener: socket.socket, token: bytes, count: int, check_abort: Callable[[], None]
-) -> Iterator[tuple[int, socket.socket]]:
-    """Yield (rank, socket) for `count` peers that present `token`. A slow or unknown client does not block others."""
-    with _closing_selector() as selector:
-        selector.register(listener, selectors.EVENT_READ)
-        while count > 0:
-            check_abort()
-            for key, _ in selector.select(POLL_INTERVAL_S):
-                sock, handshake = cast(socket.socket, key.fileobj), key.data
-                if sock is listener:
-                    with contextlib.suppress(BlockingIOError):
-                        selector.register(listener.accept()[0], selectors.EVENT_READ, bytearray())
-                    continue
-                chunk = b""
-                with contextlib.suppress(OSError):
-                    handshake += (chunk := sock.recv(HANDSHAKE_BYTES - len(handshake), socket.MSG_DONTWAIT))
-                if chunk and len(handshake) < HANDSHAKE_BYTES:
-                    continue
-                selector.unregister(sock)
-                if chunk and secrets.compare_digest(handshake[:TOKEN_BYTES], token):
-                    count -= 1
-                    yield RANK_STRUCT.unpack(handshake[TOKEN_BYTES:])[0], sock
-                else:
-                    sock.close()
+def _read_handshake(token: bytes, sock: socket.socket) -> int:
+    """Return the rank of a peer that presents `token`. Raises OSError, as `HandshakeListener` expects."""
+    handshake = sock.recv(HANDSHAKE_BYTES, socket.MSG_PEEK)
+    if 0 < len(handshake) < HANDSHAKE_BYTES and sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, HANDSHAKE_BYTES)  # wake up for the rest or for a close
+        raise BlockingIOError
+    if len(handshake) < HANDSHAKE_BYTES or not secrets.compare_digest(handshake[:TOKEN_BYTES], token):
+        raise ConnectionRefusedError
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+    return int(RANK_STRUCT.unpack(sock.recv(HANDSHAKE_BYTES)[TOKEN_BYTES:])[0])
 
 
 @contextlib.contextmanager

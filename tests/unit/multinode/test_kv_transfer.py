@@ -123,6 +123,20 @@ def test_a_stray_connection_does_not_end_the_transfer(nodes):
     assert nodes.transfer()["blocks"] == 3
 
 
+def test_strangers_that_stall_their_handshakes_do_not_delay_the_transfer(nodes, monkeypatch):
+    def connect_first(command):
+        for index in range(40 if isinstance(command, SendKv) else 0):
+            stranger = strangers.enter_context(socket.create_connection((command.address, command.port)))
+            stranger.sendall([b"", b"\x16\x03\x01", b"GET / HTTP/1.1\r\n\r\n"][index % 3])
+        return True
+
+    monkeypatch.setattr("elastic_daemon.multinode.handshakes.MAX_PENDING", 8)
+    store(nodes.rank, "a", 3)
+    nodes.deliver = connect_first
+    with contextlib.ExitStack() as strangers:
+        assert nodes.transfer()["blocks"] == 3
+
+
 def test_the_port_closes_if_the_source_stays_silent(nodes):
     commands = []
     nodes.deliver = lambda command: commands.append(command) or not isinstance(command, SendKv)

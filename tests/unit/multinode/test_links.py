@@ -38,6 +38,7 @@ from elastic_daemon.supervisor.nodes import ESSENTIAL_NODE_TIMEOUT_S
 from tests.support import tools
 from tests.support.certificates import make_hosts_key
 from tests.support.documents import ROOT
+from tests.support.strangers import connect_as_another_user, is_closed
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 
 PAYLOAD_BYTES = 5 << 20
@@ -103,6 +104,32 @@ async def test_data_is_relayed_between_nodes(tmp_path: Path, socket_dir: Path, k
         _, store = await asyncio.open_connection(cluster.proxy.store_host, cluster.proxy.store_port)
         store.close()
         writer.close()
+
+
+async def test_worker_node_relays_only_its_own_user_to_the_store(socket_dir: Path, key: Path) -> None:
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        address = cluster.proxy.store_host, cluster.proxy.store_port
+        with connect_as_another_user(address) as stranger:
+            stranger.sendall(b"x")
+            assert await asyncio.to_thread(is_closed, stranger)
+        assert not cluster.writers
+        reader, writer = await asyncio.open_connection(*address)
+        writer.write(b"x")
+        assert await reader.readexactly(1) == b"x"
+        writer.close()
+
+
+@pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"])
+async def test_strangers_displace_each_other_at_the_hub(socket_dir: Path, key: Path, monkeypatch, sent) -> None:
+    monkeypatch.setattr("elastic_daemon.multinode.head_hub.MAX_UNKNOWN_PEERS", 4)
+    monkeypatch.setattr("elastic_daemon.multinode.head_hub.OPEN_TIMEOUT_S", 600)
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        with contextlib.ExitStack() as opened:
+            strangers = [opened.enter_context(socket.create_connection(cluster.proxy._address)) for _ in range(20)]
+            for stranger in strangers:
+                stranger.sendall(sent)
+            assert await asyncio.to_thread(lambda: all(map(is_closed, strangers[:10])))
+            assert await cluster.proxy.probe() == (HEAD, "127.0.0.1")
 
 
 async def test_store_is_reachable_after_the_runtime_directory_was_removed(socket_dir: Path) -> None:

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import accumulate, count
 from types import SimpleNamespace
 
@@ -16,6 +16,7 @@ import torch
 from torch.distributed import AllreduceOptions, DistNetworkError, DistStoreError, HashStore, ReduceOp, TCPStore
 
 from elastic_daemon.errors import PeerLost
+from elastic_daemon.multinode.handshakes import MAX_PENDING
 from elastic_daemon.rank.distributed import epoch_groups
 from elastic_daemon.rank.distributed.host_group import HostConnections, HostProcessGroup, find_peer_lost
 from elastic_daemon.rank.distributed.interruptible import always_false
@@ -33,6 +34,7 @@ from tests.contract.rank.distributed.group_ranks import (
     checked,
     running,
 )
+from tests.support.strangers import is_closed
 from tests.support.timing import SLACK_S
 
 pytestmark = pytest.mark.contract
@@ -191,12 +193,12 @@ def test_abort_interrupts_rendezvous() -> None:
 def test_completed_rendezvous_leaves_no_store_keys() -> None:
     store = RendezvousStore()
     clients = [connect_store(store.address) for _ in range(4)]
-    before = store._store.num_keys()
+    before = clients[0].num_keys()
     with ThreadPoolExecutor(4) as threads:
         connections = list(
             threads.map(lambda group_rank: HostConnections(clients[group_rank], "epoch/1", group_rank, 4), range(4))
         )
-    assert store._store.num_keys() == before
+    assert clients[0].num_keys() == before
     for group in connections:
         group.close()
 
@@ -273,6 +275,24 @@ def test_slow_handshake_does_not_block_other_peers() -> None:
         opened.callback(mesh.close)
         mesh.exchange({1: memoryview(b"1"), 2: memoryview(b"2")}, {}, lambda: None)
         assert [client.recv(1) for client in clients] == [b"1", b"2"]
+
+
+def test_many_strangers_take_neither_the_backlog_nor_the_descriptors() -> None:
+    store, aborted = HashStore(), threading.Event()
+    with ThreadPoolExecutor(1) as thread, ExitStack() as opened:
+        opened.callback(aborted.set)
+        first = thread.submit(connect_mesh, store, 0, 2, aborted.is_set)
+        address, port, _ = store.get("0").decode().split()
+        stalled = []
+        for _ in range(MAX_PENDING + 50):
+            opened.enter_context(socket.create_connection((address, int(port)), 30))  # idle
+            stalled.append(opened.enter_context(socket.create_connection((address, int(port)), 30)))
+            stalled[-1].sendall(b"x")
+        assert all(map(is_closed, stalled[:50]))
+        with closing(connect_mesh(store, 1, 2, always_false)) as second, closing(first.result()) as mesh:
+            second.exchange({0: memoryview(b"1")}, {}, lambda: None)
+            mesh.exchange({}, {1: memoryview(received := bytearray(1))}, lambda: None)
+        assert received == b"1"
 
 
 def test_unresponsive_peer_is_named_and_blocks_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
