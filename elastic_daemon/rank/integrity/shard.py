@@ -200,8 +200,8 @@ class ShardChecker:
 
 def try_create_checker(worker: ElasticWorker, report: Callable[[ShardReport], None]) -> ShardChecker | str:
     """Return a proven checker, or why there is none. Then call `drop_weight_checks` in all of the rank's shards."""
-    if (error := worker.model_runner.weight_checker_error) is not None:
-        return str(error)
+    if load_error := worker.model_runner.weight_checker_error:
+        return str(load_error)
     try:
         return ShardChecker.create(worker, report)
     except WeightsNotRestored:
