@@ -35,6 +35,9 @@ Client commands look for your own daemon in its default [runtime directory](api.
 `drill`) for the system service in `/run/elastic-daemon`. While your directory has a `daemon.lock` or `http.sock` from a
 starting or killed daemon, they do not fall back, and exit with status 3. With `--url`, they send `$ELASTIC_API_KEY`, or
 `$ELASTIC_ADMIN_KEY` for operations. `serve` and `config` have a flag for each [setting](configuration.md#settings).
+
+A flag and its value are two arguments, or joined by `=`. One argument such as `"--api-key KEY"` exits with status 2, in
+every command and in every list of flags in a file or variable. The message omits the value.
 """
 
 SETTING_FLAGS = frozenset(info.flag for info in all_settings() if info.flag)

@@ -65,7 +65,7 @@ def test_empty_flag_is_rejected(flags: dict[str, str]) -> None:
 def test_env_file_quotes_and_line_endings_are_stripped() -> None:
     settings = load(ELASTIC_PORT='"81"', ELASTIC_HOST="'::1'\r", ELASTIC_ENGINE_FLAGS='"--a b"').settings
     assert (settings.port, settings.host, settings.engine_flags) == (81, "::1", ("--a", "b"))
-    assert load(ELASTIC_ENGINE_FLAGS='"--a b" "c"').settings.engine_flags == ("--a b", "c")
+    assert load(ELASTIC_ENGINE_FLAGS='"--a=b c" "d"').settings.engine_flags == ("--a=b c", "d")
     loaded = load(ELASTIC_API_KEY='"secret"\r')
     assert loaded.settings.api_key == ('"secret"',), "a key may have quotes"
     assert loaded.quoted_keys == ("ELASTIC_API_KEY",)
