@@ -18,7 +18,6 @@ import pytest
 
 from bench.lib.metrics import parse_samples
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.kv_pool.directory import segment_path
 from elastic_daemon.kv_pool.segment import ENTRY, HEADER, INDEX_OFFSET
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, bundled_tokenizer, run_streams
 from tests.support.cgroups import temporary_cgroup
@@ -107,8 +106,9 @@ def test_two_deaths_in_a_row(socket_dir: Path) -> None:
     with Cluster(socket_dir / "run", "--data-parallel-size", "3") as cluster:
 
         def kill_both() -> None:
-            (victim,) = (row for row in cluster.health()["ranks"] if row["rank"] == 1)
-            first = segment_path(pool_dir(cluster), victim["incarnation"])
+            descriptors = Path(f"/proc/{cluster.pid(1)}/fd")
+            open_files = {os.path.realpath(descriptor) for descriptor in descriptors.iterdir()}
+            (first,) = (path for path in segments(cluster) if os.path.realpath(path) in open_files)
             cluster.kill(1)
             cluster.wait_for(lambda: moved_tokens(cluster)["restored"])
             (new_owner,) = cluster.wait_for(
