@@ -137,7 +137,7 @@ class Failover:
         core, capacity, ranks = self._core, self._capacity, self._core.ranks
         ranks.restore_counters(snapshot.epoch, snapshot.incarnation)
         core.cache_generation, capacity.incidents.incidents = snapshot.cache_generation, snapshot.incidents
-        core.steps.doubted = snapshot.doubted_steps
+        core.steps.doubted = snapshot.doubted_steps if core.policy.integrity_checks else ()
         self._autoscaler.restore(snapshot.autoscale)
         if snapshot.ended is not None:
             return self._shutdown.exit(*snapshot.ended)

@@ -34,10 +34,12 @@ from tests.e2e.cluster import (
     run_streams,
     under_load,
 )
+from tests.e2e.metrics import metric_total
 
 pytestmark = pytest.mark.chaos
 
 RANKS = 3
+CACHE_HITS = "vllm:prefix_cache_hits_total"
 ACTIONS = {"expert": "reload", "dense": "restart"}
 slow = pytest.mark.slow
 
@@ -138,9 +140,17 @@ def logprobs(response: dict) -> list[float]:
     return response["choices"][0]["logprobs"]["token_logprobs"]
 
 
+def wait_for_check(cluster: Cluster, rank: int) -> None:
+    before = cluster.health()["ranks"][rank]["integrity"]
+    cluster.wait_for(lambda: cluster.health()["ranks"][rank]["integrity"] != before)
+
+
 def test_damaged_rank_that_dies_unchecked_leaves_no_wrong_blocks(cluster: Cluster) -> None:
     right = pytest.approx(logprobs(complete(cluster, secrets.token_hex())), abs=1e-3)
     for _ in range(5):  # the daemon may find the damage first
+        complete(cluster, older := secrets.token_hex())
+        for _ in range(3):  # the last of these passes, and its audit, began after that
+            wait_for_check(cluster, 1)
         corrupt(cluster, 1, Corruption("finite"))
         damaged = logprobs(complete(cluster, salt := secrets.token_hex()))
         cluster.kill(1)
@@ -151,6 +161,9 @@ def test_damaged_rank_that_dies_unchecked_leaves_no_wrong_blocks(cluster: Cluste
         forget_findings(cluster)
     assert damaged != right and not cluster.events(FINDING)
     assert logprobs(complete(cluster, salt)) == right
+    hits = metric_total(cluster.url, CACHE_HITS)
+    assert logprobs(complete(cluster, older)) == right
+    cluster.wait_for(lambda: metric_total(cluster.url, CACHE_HITS) - hits > PROMPT_TOKENS / 2)
 
 
 def test_damage_is_found_before_a_drain_and_the_responses_are_named(cluster: Cluster) -> None:

@@ -35,7 +35,7 @@ from vllm.v1.outputs import LogprobsTensors
 from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.requests.ledger import MAX_DEATHS, MigrationSummary
 from elastic_daemon.frontend.requests.rebalance import MAX_MOVES_PER_PASS
-from elastic_daemon.vllm_compat.resume_request import RESUME_KEY
+from elastic_daemon.vllm_compat.resume_request import ADMISSION_KEY, RESUME_KEY
 from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.frontend_messages import Membership
 from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, input_address, output_address, request
@@ -132,7 +132,7 @@ async def test_drain_replays_requests_immediately(harness: Harness) -> None:
     assert await harness.engines[A].aborted() == ["r"]
     moved = await harness.engines[B].added()
     assert moved.sampling_params is not None
-    assert moved.sampling_params.extra_args == {"of": "the user", RESUME_KEY: [7, 8]}
+    assert moved.sampling_params.extra_args == {"of": "the user", RESUME_KEY: [7, 8], ADMISSION_KEY: 1}
     assert prompt_of(moved) == [1, 2, 3], "generated tokens are not part of the prompt"
     await harness.engines[A].send_tokens("r", 9, finished=True)  # computed before the abort arrived
     await harness.engines[A].send_tokens(moved.request_id, 9, finished=True)

@@ -138,6 +138,18 @@ def test_clean_passes_are_reported_without_waiting_for_tp_workers(run):
     assert rank.tp_workers.waits == 0
 
 
+@pytest.mark.parametrize("damaged_at_s", [11.0, 13.3, 14.9])
+def test_clean_pass_vouches_only_for_the_steps_before_its_start(damaged_at_s):
+    rank = Rank()
+    rank.monitor.get_step = lambda: round(rank.now * 50)
+    rank.step(damaged_at_s)
+    damaged_step = rank.monitor.get_step()
+    rank.shards[1].experts[0]["w"][0, 0, 0] += 1
+    with pytest.raises(WeightsChanged):
+        rank.step(DEADLINE_S)
+    assert 0 < rank.take(p.RankChecked)[-1].step <= damaged_step
+
+
 @pytest.mark.parametrize("run", [Rank.idle, Rank.step])
 @pytest.mark.parametrize("start_s", [0.0, 1.3, 3.9, 5.1])
 def test_damage_stops_the_rank_within_the_deadline(run, start_s):

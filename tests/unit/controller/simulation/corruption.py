@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.doubted_steps import first_step, may_read
 from elastic_daemon.controller.gpu_pool import REASON_CORRUPT_DATA, REASON_WRONG_ARITHMETIC, gpu_uuid
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
@@ -33,6 +34,7 @@ class Corrupted(World):
         self.wrong: dict[Device, float] = {}  # the audit result of each device with wrong arithmetic
         self.generations: dict[int, int] = {}  # by epoch
         self.computed_in: dict[p.Identity, int] = {}  # the last cache generation in which each rank stepped
+        self.stepped_in: dict[p.Identity, int] = {}  # the last epoch in which each rank stepped
         self.tainted = -1  # the last one in which a rank stepped that is known to be corrupted
         self.requests: dict[int, float] = {}  # the times of the front end's unanswered requests, by serial
         self.num_requests = 0
@@ -115,7 +117,8 @@ class Corrupted(World):
         if action.serial:
             self.checked_since[process.identity] = began
         audits = tuple((self.wrong.get(device, self.rng.uniform(0, 0.9)),) for device in self.devices(process))
-        self.send(process, p.RankChecked(*process.identity, action.epoch, action.serial, 4.0, 0.01, audits))
+        step = first_step(action.epoch) + 1
+        self.send(process, p.RankChecked(*process.identity, action.epoch, action.serial, 4.0, 0.01, audits, step))
 
     def send(self, process: Process, event: p.Event) -> None:
         finding = self.findings.get(process.identity)
@@ -145,6 +148,7 @@ class Corrupted(World):
     def on_resume(self, process: Process, action: p.Resume) -> None:
         if process.identity not in self.findings and (process.mode, process.epoch) == ("grouped", action.epoch):
             self.computed_in[process.identity] = self.generations[action.epoch]
+            self.stepped_in[process.identity] = action.epoch
             self.later(self.rng.uniform(0.1, 1.0), self.check_rolling, process)
             super().on_resume(process, action)
 
@@ -172,6 +176,7 @@ class Corrupted(World):
                 assert self.snapshot is not None and action.cache_generation == self.snapshot.cache_generation
                 assert self.generations.setdefault(action.epoch, action.cache_generation) == action.cache_generation
                 self.check_reload(action)
+                self.check_doubts(action)
             case p.Resume():
                 self.check_resume(action)
             case p.StartRank():
@@ -197,6 +202,13 @@ class Corrupted(World):
         if (finding := self.findings.get(identity)) is not None and (identity, finding.serial) in self.reported:
             held = {slot for slot in finding.slots if action.placement.columns[action.rank][slot] != EMPTY}
             assert not finding.dense and held <= {(load.layer, load.slot) for load in action.loads}, "keeps damage"
+
+    def check_doubts(self, action: p.Regroup) -> None:
+        members = {self.processes[rank].identity for rank in action.members}
+        for identity, epoch in self.stepped_in.items():
+            if identity not in members and self.computed_in[identity] == action.cache_generation:
+                unchecked = first_step(epoch) + 1
+                assert not may_read(action.doubted_steps, first_step(action.epoch), unchecked), "trusts a lost rank"
 
     def check_resume(self, action: p.Resume) -> None:
         identity, generation = self.processes[action.rank].identity, self.generations[action.epoch]
