@@ -21,7 +21,7 @@ from tests.unit.telemetry.test_metrics import _rendered
 
 async def test_the_supervisor_counts_findings_checks_and_requests() -> None:
     supervisor, front_end = Supervisor(Settings(), SettingsSources({}, {})), Mock()
-    corruption = p.RecordEvent("corruption_detected", {"cause": "checksum", "action": "reload"})
+    corruption = p.RecordEvent("corruption_detected", {"cause": "checksum", "action": "reload", "last_good_at": None})
     supervisor._execute((corruption, p.RecordEvent("audit_inconclusive", {}), p.RecordEvent("gpu_barred", {})))
     for rank in range(2):
         supervisor._ranks.on_message(Mock(), p.RankChecked(rank, rank + 1, 1, 0, 4.0, 0.25, ()))
