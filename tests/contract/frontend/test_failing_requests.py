@@ -122,7 +122,7 @@ class FakeFrontend(Frontend):
     """A front end without an HTTP server, which applies the memberships that a test gives it."""
 
     def __init__(self, state: RequestState, writer: asyncio.StreamWriter) -> None:
-        super().__init__(cast(Deployment, None), cast(ForkFrontend, None))
+        super().__init__(cast(Deployment, None), cast(ForkFrontend, None), None)
         api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client, None)
         api._llm, api._gates = state.llm, Mock(rejection_reason=lambda: None)
         api._drain_gate, api._server = Mock(close_reason=None), Mock(should_exit=False)
