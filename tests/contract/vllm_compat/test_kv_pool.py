@@ -99,7 +99,7 @@ class Rank(World):
 
     def count_stored(self):
         with Segment.open(self.path) as segment:
-            return int((segment.read_index()[:, 5] != 0).sum())
+            return int((segment.read_index()[:, -2] != 0).sum())  # the valid marks
 
 
 @pytest.fixture
