@@ -449,7 +449,7 @@ _PATCHES = (
     Patch("frontend.ignored_uuids", "vllm.renderers.base:BaseRenderer._process_mm_uuids",
           "vLLM keys its caches by a client's `uuid` alone, so a reused one gives a client another's image.",
           test="chaos/features/test_multimodal.py", remove_when="vLLM has an option for it"),
-    Patch("frontend.public_media_urls", "vllm.connections:global_http_connection.get_async_client",
+    Patch("frontend.public_media_urls", "vllm.connections:HTTPConnection.get_async_client",
           "vLLM downloads media from any address, including internal services, and follows redirects to them.",
           test="contract/frontend/test_media_urls.py", remove_when="vLLM refuses non-public addresses"),
     Patch("frontend.cut_long_text", "vllm.renderers.params:TokenizeParams._text_len_check",
