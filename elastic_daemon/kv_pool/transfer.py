@@ -11,6 +11,7 @@ import errno
 import socket
 import struct
 import time
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,7 +33,7 @@ from elastic_daemon.kv_pool.segment import (
 
 COUNT: Final = struct.Struct("<Q")
 OFFER: Final = struct.Struct("<32sQQQ")  # a layout, and the number of slots wanted
-BLOCK: Final = struct.Struct("<32sQQ")  # key, generation and stamp; then each shard's part
+BLOCK: Final = struct.Struct("<32sQQI")  # key, generation, stamp and its checksum; then each shard's part
 END: Final = bytes(BLOCK.size)
 PASSES: Final = 3
 """The rank keeps computing during a transfer, so later passes send what it has added."""
@@ -103,7 +104,7 @@ def _send_block(stream: Stream, segment: Segment, at: Location, stamp: int) -> b
         if not segment.read_part(at, shard, block):
             return False
         part.data[-CHECKSUM_BYTES:] = checksum(layout, at, shard, block)
-    stream.send(BLOCK.pack(at.key, at.generation, stamp))
+    stream.send(BLOCK.pack(at.key, at.generation, stamp, zlib.crc32(COUNT.pack(stamp))))
     stream.send(parts.reshape(-1).data)
     return True
 
@@ -126,7 +127,9 @@ def receive_blocks(stream: Stream, path: Path, budget_bytes: int) -> Iterator[in
         for slot, header in enumerate(iter(lambda: stream.receive(BLOCK.size), END)):
             if slot == slots:
                 raise ValueError("the source sent more blocks than agreed")
-            key, generation, stamp = BLOCK.unpack(header)
+            key, generation, stamp, stamp_checksum = BLOCK.unpack(header)
+            if stamp_checksum != zlib.crc32(COUNT.pack(stamp)):
+                raise ValueError("a block's stamp does not match its checksum")
             _receive_block(stream, segment, Location("", slot, generation, key))
             segment.write_entry(slot, Entry(key, generation, stamp, valid_mark(epoch, key, generation, stamp), 0))
             yield shards * block_bytes
