@@ -27,9 +27,10 @@ USER = {"Authorization": "Bearer secret-two"}
 
 
 def test_routes_require_the_right_key_and_keys_are_not_leaked(tmp_path: Path) -> None:
-    origins = ("--allowed-origins", '["https://chat.example"]')
+    # Without a front end, each request for an unknown path is held until the timeout.
+    flags = ("--allowed-origins", '["https://chat.example"]', "--hold-timeout", "2")
     # Not from the fork server: the keys must be on a real command line.
-    with Cluster(tmp_path / "run", *KEYED, *origins, env={"ELASTIC_ADMIN_KEY": ADMIN_KEY}, warm=False) as cluster:
+    with Cluster(tmp_path / "run", *KEYED, *flags, env={"ELASTIC_ADMIN_KEY": ADMIN_KEY}, warm=False) as cluster:
         keyed = openai.OpenAI(base_url=f"{cluster.url}/v1", api_key="secret-two", max_retries=0)
         assert keyed.completions.create(model="tiny-moe", prompt="copy 1 2 3", max_tokens=4).choices
         anonymous = openai.OpenAI(base_url=f"{cluster.url}/v1", api_key="guess", max_retries=0)
