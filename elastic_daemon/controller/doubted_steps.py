@@ -71,7 +71,12 @@ class StepRecord:
 
     def on_gone(self, member: Identity, epoch: int) -> None:
         """Doubt a member's unchecked steps, up to the end of `epoch`."""
-        if (start := self.checked.pop(member, None)) is not None:
+        self.doubt(member, epoch)
+        self.checked.pop(member, None)
+
+    def doubt(self, member: Identity, epoch: int) -> None:
+        """The same for a member that stays, but overwrites weights that no check will then see."""
+        if (start := self.checked.get(member)) is not None:
             self.doubted = merge_spans((*self.doubted, (start, first_step(epoch + 1))))
 
     def on_caches_dropped(self, epoch: int) -> None:

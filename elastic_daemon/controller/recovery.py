@@ -334,6 +334,8 @@ class RecoveryCoordinator:
         self.loading_until = {rank: core.now + seconds for rank, seconds in load_s.items()}
         self._load_timeout_s = max(load_s.values(), default=0.0)
         loads_done_at = core.now + self._load_timeout_s  # all members wait for the slowest one
+        for rank in load_s if core.policy.integrity_checks else ():
+            core.steps.doubt(core.ranks[rank].identity, core.epoch - 1)
         tokens, caches = self._experts.expert_load, (core.cache_generation, core.steps.doubted)
         for rank in members:
             core.deadlines.arm(Deadline.REGROUP, loads_done_at + self.regroup_timeout_s, rank)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import replace
 
@@ -18,6 +19,7 @@ from tests.unit.controller.test_failover import fail_over
 from tests.unit.controller.test_integrity_checks import RIGHT, WRONG, answer, asked, audited, respond
 
 START = first_step(1)
+WITHOUT_LOADS = replace(POLICY, integrity_checks=True, slots=POLICY.experts)
 
 
 def check(shell: Shell, rank: int, step: int, audit=RIGHT) -> None:
@@ -35,13 +37,23 @@ def draining(rank: int) -> Shell:
 
 
 def test_each_loss_doubts_the_steps_since_that_ranks_last_clean_check() -> None:
-    shell = serving()
+    shell = serving(WITHOUT_LOADS)
     check(shell, 1, START + 50)
     check(shell, 1, START + 70, WRONG)
     check(shell, 2, START + 20)
     shell.exited(1)
     shell.exited(2)  # during the recovery
     assert doubted(shell) == ((START + 50, first_step(2)), (START + 20, first_step(3)))
+
+
+def test_survivor_that_overwrites_slots_is_doubted_since_its_own_check() -> None:
+    shell = serving(replace(POLICY, integrity_checks=True, slots=math.ceil(POLICY.experts / 3)))
+    for rank in range(4):
+        check(shell, rank, START + (90 if rank == 1 else 30))
+    shell.exited(1)
+    regroups = of(p.Regroup, respond(shell).actions)
+    assert any(regroup.loads for regroup in regroups)
+    assert regroups[-1].doubted_steps == ((START + 30, first_step(2)),)
 
 
 def test_rank_without_a_check_is_doubted_since_it_joined_unless_checks_are_off() -> None:
@@ -59,7 +71,7 @@ def test_nothing_is_doubted_once_all_caches_are_dropped() -> None:
 
 
 def test_next_supervisor_knows_the_doubts_and_the_checks() -> None:
-    shell = serving()
+    shell = serving(WITHOUT_LOADS)
     check(shell, 1, START + 50)
     shell.exited(3)
     fail_over(respond(shell), gpus=GpuPool(GPUS, 1, 0.0))
