@@ -34,7 +34,7 @@ UNITS=(elastic-daemon.service elastic-watchdog.service elastic-gpu-nodes.service
 RELOAD="$UNITDIR/elastic-daemon.service.d/notify-reload.conf"
 
 # The manual, and the alert rules and dashboard that it links to.
-DOCUMENTS=(README.md LICENSE docs deploy)
+DOCUMENTS=(README.md CHANGELOG.md LICENSE docs deploy)
 
 # The completion file of each shell. @ stands for the program's name.
 declare -A COMPLETIONS=(

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from urllib.request import getproxies
 
 import aiohttp
-from vllm.connections import global_http_connection
+from vllm.connections import HTTPConnection
 from vllm.exceptions import VLLMValidationError
 
 from elastic_daemon import patches
@@ -71,7 +71,7 @@ def restrict_media_urls(allowed_hosts: Collection[str]) -> None:
     """This covers forks too, as long as they are made before the first download."""
     get_session = functools.cache(lambda: make_media_session(allowed_hosts))
 
-    async def get_async_client() -> aiohttp.ClientSession:
+    async def get_async_client(_: HTTPConnection) -> aiohttp.ClientSession:
         return get_session()
 
-    patches.apply("frontend.public_media_urls", global_http_connection, get_async_client=get_async_client)
+    patches.apply("frontend.public_media_urls", HTTPConnection, get_async_client=get_async_client)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from aiohttp import web
-from vllm.connections import global_http_connection
+from vllm.connections import HTTPConnection, global_http_connection
 from vllm.exceptions import VLLMClientError
 from vllm.multimodal.media.connector import MediaConnector
 
@@ -40,7 +40,7 @@ async def server(monkeypatch):
 def fetch(monkeypatch):
     async def fetch(url, allowed=()):
         monkeypatch.setattr(registry, "_installed", {})
-        monkeypatch.setattr(global_http_connection, "get_async_client", None)
+        monkeypatch.setattr(HTTPConnection, "get_async_client", None)
         media_urls.restrict_media_urls(allowed)
         async with await global_http_connection.get_async_client():
             return await MediaConnector().load_from_url_async(url, AS_BYTES, fetch_timeout=30)

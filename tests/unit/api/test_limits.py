@@ -171,13 +171,13 @@ async def test_keep_alive_applies_only_to_the_public_socket(socket_dir: Path, mo
         await asyncio.open_connection(*listener.getsockname()),
     )
     for reader, writer in streams:
-        writer.write(b"GET /x HTTP/1.1\r\nHost: x\r\n\r\n")
+        writer.write(b"GET /x HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert await reader.readuntil(b"\r\n") == b"HTTP/1.1 200 OK\r\n"
         await reader.read(1 << 16)
     assert await asyncio.wait_for(streams[1][0].read(), 5) == b"", "closed"
     await asyncio.sleep(1)
     reader, writer = streams[0]
-    writer.write(b"GET /x HTTP/1.1\r\nHost: x\r\n\r\n")
+    writer.write(b"GET /x HTTP/1.1\r\nHost: localhost\r\n\r\n")
     assert await reader.readuntil(b"\r\n") == b"HTTP/1.1 200 OK\r\n"
     for _, writer in streams:
         writer.close()

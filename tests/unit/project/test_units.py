@@ -150,7 +150,11 @@ def test_documentation_of_a_unit_is_installed(name: str, installed: Path) -> Non
 def test_links_between_installed_pages_resolve(installed: Path) -> None:
     home = installed / "share" / "doc" / "elastic-daemon"
     pages = list(home.rglob("*.md"))
-    assert {page.name for page in pages} == {"README.md", *(page.name for page in (ROOT / "docs").rglob("*.md"))}
+    assert {page.name for page in pages} == {
+        "README.md",
+        "CHANGELOG.md",
+        *(page.name for page in (ROOT / "docs").rglob("*.md")),
+    }
     links = [(page, link) for page in pages for link in re.findall(r"\]\(([^)\s#]+)[^)\s]*\)", page.read_text())]
     assert len(links) > 50
     assert not [(page, link) for page, link in links if "://" not in link and not (page.parent / link).exists()]
