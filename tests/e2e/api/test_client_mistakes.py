@@ -36,7 +36,7 @@ def test_long_request_id_is_refused(cluster, path):
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("path", ["/v1/completions", "/v1/chat/completions"])
 def test_expensive_copies_are_refused_before_the_response_starts(cluster, path, stream):
-    for fields in ({"vllm_xargs": {"a": MIB}}, {"text": "1" * 2000}):
+    for fields in ({"vllm_xargs": {"a": "r" * 2**18}}, {"text": "1" * 2040}):
         assert post(cluster, path, stream=stream, n=4000, **fields).status_code == 400
         assert post(cluster, path, stream=stream, n=2, **fields).status_code == 200
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)

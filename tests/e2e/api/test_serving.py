@@ -269,11 +269,12 @@ def running(cluster: Cluster) -> float:
 
 
 def test_deployment_uses_less_than_4_gib(cluster: Cluster) -> None:
-    cluster.wait_for(lambda: len(cluster.descendants()) == 11, 30)  # a slow GPU gets a temporary NVML child
+    sandboxes = len(cluster.find_processes("sandbox"))  # left by earlier tests
+    cluster.wait_for(lambda: len(cluster.descendants()) == 12 + sandboxes, 30)  # a slow GPU gets a temporary NVML child
     pids = [cluster.process.pid, *cluster.descendants()]
     rollups = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids]
     shares = [int(line.split()[1]) for text in rollups for line in text.splitlines() if line.startswith("Pss:")]
-    assert len(shares) == 12, (
-        "master, supervisor, zygote, log relay, front end, four ranks, the watchdog and its two children"
+    assert len(shares) == 13 + sandboxes, (
+        "master, supervisor, two zygotes, log relay, front end, four ranks, the watchdog and its two children"
     )
     assert sum(shares) * 1024 < 4 << 30
