@@ -67,9 +67,10 @@ def test_truncation_of_a_huge_text_keeps_the_same_tokens(cluster):
     assert prompt_tokens(2_000_000) == prompt_tokens(100)
 
 
-def test_text_beyond_the_memory_limit_is_refused_and_ends_only_its_sandbox(cluster):
+def test_body_beyond_the_memory_limit_is_refused_and_ends_only_its_sandbox(cluster):
+    """Each item fails against every type of a union, and each failure takes hundreds of bytes."""
     front_end = cluster.find_processes("front end")
-    response = httpx.post(f"{cluster.url}/tokenize", json={"prompt": "add 1 + 2 " * 2_000_000}, timeout=120)
+    response = httpx.post(f"{cluster.url}/v1/responses", json={"input": [None] * 2_000_000}, timeout=120)
     assert response.status_code == 400 and "--max-request-memory" in response.text
     assert post_small_and_large(cluster, "/tokenize", {"prompt": QUESTION})[1].status_code == 200
     assert cluster.find_processes("front end") == front_end
