@@ -68,9 +68,9 @@ def test_truncation_of_a_huge_text_keeps_the_same_tokens(cluster):
 
 
 def test_body_beyond_the_memory_limit_is_refused_and_ends_only_its_sandbox(cluster):
-    """Each item fails against every type of a union, and each failure takes hundreds of bytes."""
+    """Each invalid item becomes an error, which takes hundreds of bytes."""
     front_end = cluster.find_processes("front end")
-    response = httpx.post(f"{cluster.url}/v1/responses", json={"input": [None] * 2_000_000}, timeout=120)
+    response = httpx.post(f"{cluster.url}/detokenize", json={"tokens": [None] * 2_000_000}, timeout=120)
     assert response.status_code == 400 and "--max-request-memory" in response.text
     assert post_small_and_large(cluster, "/tokenize", {"prompt": QUESTION})[1].status_code == 200
     assert cluster.find_processes("front end") == front_end
