@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from tests.chaos.integrity.corruption import wait_for_check
 from tests.chaos.kv_cache import BLOCK_SIZE, OUTPUT_TOKENS, long_tasks
 from tests.e2e.cluster import Cluster, Stream, assert_same, run_streams
 from tests.e2e.metrics import external_cache_hits
@@ -30,6 +31,8 @@ def test_rank_dies_while_others_load_offloaded_blocks(socket_dir: Path) -> None:
     with Cluster(socket_dir / "run", "--data-parallel-size", "3", *CACHE, "--kv-offloading-size", "0.1") as cluster:
         assert_answers(cluster, first)
         assert_answers(cluster, second)
+        for rank in (1, 1, 1, 0, 2):  # a loss drops what no whole check has followed, and a pass may have begun earlier
+            wait_for_check(cluster, rank)
         before = external_cache_hits(cluster.url)
         assert_answers(cluster, first, during=lambda: cluster.kill(1))
         assert external_cache_hits(cluster.url) > before

@@ -20,6 +20,11 @@ def corrupt(cluster: Cluster, rank: int, corruption: Corruption, shard: int = 0)
     return inject(cluster.runtime_dir.parent, rank, corruption, shard)
 
 
+def wait_for_check(cluster: Cluster, rank: int) -> None:
+    before = cluster.health()["ranks"][rank]["integrity"]
+    cluster.wait_for(lambda: cluster.health()["ranks"][rank]["integrity"] != before)
+
+
 def wait_for_finding(cluster: Cluster, rank: int, injection: Injection | None = None) -> dict[str, Any]:
     """Return the only finding since `reset`, and assert that it names the rank and what was injected."""
     (finding,) = cluster.wait_for(lambda: cluster.events(FINDING))

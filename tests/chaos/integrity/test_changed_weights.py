@@ -22,6 +22,7 @@ from tests.chaos.integrity.corruption import (
     corrupt,
     corruptible_cluster,
     forget_findings,
+    wait_for_check,
     wait_for_finding,
 )
 from tests.chaos.integrity.process_memory import flip_bit_in_copies
@@ -138,11 +139,6 @@ def complete(cluster: Cluster, salt: str) -> dict:
 
 def logprobs(response: dict) -> list[float]:
     return response["choices"][0]["logprobs"]["token_logprobs"]
-
-
-def wait_for_check(cluster: Cluster, rank: int) -> None:
-    before = cluster.health()["ranks"][rank]["integrity"]
-    cluster.wait_for(lambda: cluster.health()["ranks"][rank]["integrity"] != before)
 
 
 def test_damaged_rank_that_dies_unchecked_leaves_no_wrong_blocks(cluster: Cluster) -> None:
