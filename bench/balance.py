@@ -17,7 +17,7 @@ from bench.lib.report import make_table
 from bench.loads import answers, experts
 from bench.placement import stock_plan
 from elastic_daemon.cli.console import make_console
-from elastic_daemon.placement import (
+from elastic_daemon.controller.placement import (
     IntArray,
     Placement,
     balancedness,
@@ -27,9 +27,9 @@ from elastic_daemon.placement import (
     repair,
     respread,
 )
-from elastic_daemon.placement.balance import REBALANCE_TOKENS, LoadAccumulator, rank_balancedness
-from elastic_daemon.placement.model import placement_from_table
-from elastic_daemon.placement.replica_choice import choose_replicas, reroute
+from elastic_daemon.controller.placement.balance import REBALANCE_TOKENS, LoadAccumulator, rank_balancedness
+from elastic_daemon.controller.placement.model import placement_from_table
+from elastic_daemon.controller.placement.replica_choice import choose_replicas, reroute
 
 CASES = (
     *((name, 72, slots) for slots in (4, 5) for name in ("zipf_mild", "zipf_strong", "hot_few", "lognormal")),

@@ -19,7 +19,7 @@ from time import perf_counter
 import torch
 
 from bench.lib.cli import add_count, make_base_parser, write_json
-from elastic_daemon.checkpoint.host_copy_files import HostCopies, new_hasher
+from elastic_daemon.node.expert_copies.files import HostCopies, new_hasher
 
 MIN_SPEED_RATIO = 0.7
 MAX_THREADS = 12

@@ -28,7 +28,7 @@ from bench.lib.report import Report, Threshold, at_most, make_table, run_benchma
 from bench.lib.side_by_side import Cost, Workload, alternate, mean_ratio, run_with_both, serve_round
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.errors import ElasticError
-from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.node.processes.launcher import CHILD_ENV_DEFAULTS
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 
 MAX_COST_PERCENT = 0.5

@@ -31,12 +31,12 @@ from bench.lib.ports import find_free_ports
 from bench.lib.process_stats import cpu_times_by_title
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cli.process_setup import raise_file_limit
-from elastic_daemon.controller.head_failover import HeadInfo
-from elastic_daemon.multinode.client_proxy import ClientPorts
-from elastic_daemon.multinode.head_hub import HubProcess, NodeListener, write_head_file
-from elastic_daemon.multinode.rank_proxy import HeadAddress, RankProxy, connect_to_head
-from elastic_daemon.multinode.tls import KEYGEN_COMMAND, load_client_context, load_server_context
-from elastic_daemon.process.runtime_dir import RuntimeDir
+from elastic_daemon.cluster.client_proxy import ClientPorts
+from elastic_daemon.cluster.hub import HubProcess, NodeListener, write_head_file
+from elastic_daemon.cluster.rank_proxy import HeadAddress, RankProxy, connect_to_head
+from elastic_daemon.cluster.tls import KEYGEN_COMMAND, load_client_context, load_server_context
+from elastic_daemon.controller.nodes.head_failover import HeadInfo
+from elastic_daemon.node.runtime.directory import RuntimeDir
 from watchdog.system.linux import die_with_parent
 
 HEAD = HeadInfo("bench")

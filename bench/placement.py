@@ -16,7 +16,7 @@ from functools import partial
 import numpy as np
 
 from bench.lib.cli import add_count
-from elastic_daemon.placement import IntArray, Placement, RepairPlan, evacuate, initial, repair, respread
+from elastic_daemon.controller.placement import IntArray, Placement, RepairPlan, evacuate, initial, repair, respread
 
 MAX_TIME_RATIO = 3.0
 TRIALS = 5

@@ -17,9 +17,9 @@ from time import perf_counter
 from typing import Any
 
 from bench.lib.cli import add_count, add_serve_args, log_progress, make_base_parser, write_json
+from elastic_daemon.checkpoint.safetensors_io import Extent
+from elastic_daemon.controller.placement import Source, repair
 from elastic_daemon.errors import ElasticError
-from elastic_daemon.model_size.safetensors_io import Extent
-from elastic_daemon.placement import Source, repair
 from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL
 
 MIN_SPEED_RATIO = 0.7
@@ -84,7 +84,7 @@ def measure(worker: Any, passes: int, directory: Path) -> dict[str, Any]:
     import torch
     from vllm.config import set_current_vllm_config
 
-    from elastic_daemon.checkpoint.host_copy_files import HostCopies
+    from elastic_daemon.node.expert_copies.files import HostCopies
     from elastic_daemon.rank.experts.direct_load import StagingReader
     from elastic_daemon.rank.experts.slots import SlotAssignment
 

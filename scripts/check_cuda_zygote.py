@@ -30,10 +30,10 @@ Check = tuple[str, Callable[[], object]]
 
 
 def start_zygote() -> None:
-    from elastic_daemon import zygote
-    from elastic_daemon.process.launcher import child_environment
+    from elastic_daemon.head.supervisor.start_policy import make_configure_request
+    from elastic_daemon.node.processes.launcher import child_environment
+    from elastic_daemon.node.zygote import process as zygote
     from elastic_daemon.settings.schema import Settings
-    from elastic_daemon.supervisor.start_policy import make_configure_request
     from elastic_daemon.telemetry.logs import configure_logging
 
     os.environ.update(child_environment())
@@ -100,7 +100,7 @@ def worker_patches() -> Iterator[Check]:
 
 
 def check_rank() -> int:
-    from elastic_daemon.zygote import require_cuda_uninitialized
+    from elastic_daemon.node.zygote.process import require_cuda_uninitialized
 
     require_cuda_uninitialized()
     configure_published.fake_gpu_properties()

@@ -62,10 +62,10 @@ def load_one(published: Published, scratch: Path) -> int:
     import numpy as np
     from vllm.config import set_current_vllm_config
 
+    from elastic_daemon.head.supervisor.start_policy import make_configure_request
     from elastic_daemon.rank.experts import direct_load
     from elastic_daemon.rank.experts.initial_load import load_draft_model, load_target_model
     from elastic_daemon.rank.experts.slots import SlotAssignment
-    from elastic_daemon.supervisor.start_policy import make_configure_request
     from elastic_daemon.vllm_compat.config.build import build_deployment
     from elastic_daemon.vllm_compat.config.rank import build_rank_config
     from elastic_daemon.vllm_compat.config.speculative import build_draft_config

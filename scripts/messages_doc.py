@@ -13,6 +13,7 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 # ruff: noqa: E402
 
+from elastic_daemon.wire.codec import wire_tag
 from elastic_daemon.wire.frontend_messages import FromFrontend, ToFrontend
 from elastic_daemon.wire.master_messages import (
     FromMaster,
@@ -66,7 +67,7 @@ def _rows(senders: dict[str, Any]) -> Iterator[tuple[str, ...]]:
     for sender, union in senders.items():
         for message in get_args(union) or (union,):
             names = ", ".join(f"`{field.name}`" for field in fields(message))
-            yield f"`{message.wire_tag}`", sender, names, " ".join((inspect.getdoc(message) or "").split())
+            yield f"`{wire_tag(message)}`", sender, names, " ".join((inspect.getdoc(message) or "").split())
 
 
 if __name__ == "__main__":

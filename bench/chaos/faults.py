@@ -23,7 +23,7 @@ from bench.lib.noise import hog_cpu, stall_process
 from bench.lib.process_stats import descendants
 from elastic_daemon.cli.drill.daemon import DaemonHandle, RankProcesses
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
-from elastic_daemon.process.startup import CRASH_SIGNALS
+from elastic_daemon.node.processes.startup import CRASH_SIGNALS
 from watchdog.simulator import Simulator
 
 HANG_FAULT_ENV = {"ELASTIC_FAULT_HANG": '{"rank": null}'}

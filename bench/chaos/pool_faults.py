@@ -15,7 +15,7 @@ import httpx
 
 from bench.lib.kv_pool import read_moved_tokens
 from elastic_daemon.cli.drill.daemon import DaemonHandle
-from elastic_daemon.kv_pool.directory import list_files
+from elastic_daemon.node.kv_pool.directory import list_files
 
 INTERVAL_RANGE_S = (0.5, 3.0)
 FLIPPED_BYTES = 8

@@ -34,7 +34,7 @@ from bench.lib.child_process import ChildProcess, spawn_child
 from bench.lib.cli import add_count, log_progress, make_base_parser, write_json
 from bench.lib.report import percentile_table
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.node.processes.launcher import CHILD_ENV_DEFAULTS
 from elastic_daemon.rank.distributed.host_group import HostConnections
 from elastic_daemon.rank.distributed.interruptible import always_false
 

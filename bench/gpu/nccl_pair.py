@@ -10,7 +10,7 @@ from typing import Any
 
 from bench.gpu_drill.session import GPU_ENVIRONMENT
 from bench.lib import child_process
-from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.node.processes.launcher import CHILD_ENV_DEFAULTS
 
 
 @contextlib.contextmanager

@@ -23,7 +23,7 @@ from bench.lib.servers import http_client, recovery_causes, tail_log
 from elastic_daemon.cli.drill.daemon import DaemonHandle, ProgressDisplay, start_daemon
 from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.errors import ElasticError, StartError
-from elastic_daemon.process.runtime_dir import InheritedRuntimeDir
+from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
 
 START_TIMEOUT_S = {"cuda": 280.0, "cpu": 180.0}
 BASELINE_WINDOW_S = 5.0

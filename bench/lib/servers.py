@@ -26,7 +26,7 @@ from bench.lib.process_stats import descendants, process_titles
 from elastic_daemon.cli.client import httpx_verify
 from elastic_daemon.cli.drill.daemon import DaemonHandle, ProgressDisplay, start_daemon
 from elastic_daemon.errors import StartError
-from elastic_daemon.process.launcher import child_environment
+from elastic_daemon.node.processes.launcher import child_environment
 from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL, BUNDLED_NAME, api_key_header
 from watchdog.system.linux import die_with_parent
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from elastic_daemon.placement import IntArray
+from elastic_daemon.controller.placement import IntArray
 
 PATH = Path(__file__).with_suffix(".npz")
 MODEL = "ibm-granite/granite-3.1-1b-a400m-instruct"

@@ -1,1 +1,1 @@
-"""Checkpoint monitoring and prefetching, and expert copies in host memory. Imports no vLLM."""
+"""Checkpoint files: their identity, tensors, checksums and sizes. Imports no vLLM."""

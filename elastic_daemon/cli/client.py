@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import httpx
 
 from elastic_daemon.errors import ConfigError, DaemonRefused, DaemonUnreachable
-from elastic_daemon.process.runtime_dir import http_socket_path
-from elastic_daemon.process.runtime_files import LOCK_FILE
+from elastic_daemon.node.runtime.directory import http_socket_path
+from elastic_daemon.node.runtime.files import LOCK_FILE
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
 from elastic_daemon.settings.schema import api_key_header
 from elastic_daemon.settings.tls import describe_os_error

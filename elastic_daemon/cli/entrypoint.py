@@ -24,7 +24,7 @@ from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode
 from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
 from elastic_daemon.concurrency import exit_process
 from elastic_daemon.errors import ConfigError, ElasticError, explain_import_errors
-from elastic_daemon.process.startup import reserve_title_space
+from elastic_daemon.node.processes.startup import reserve_title_space
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.resolve import add_config_locations
 from elastic_daemon.settings.schema import Settings
@@ -35,7 +35,7 @@ from watchdog.system.joined_flags import describe_joined_flag
 from watchdog.system.terminal import escape_unencodable_output, print_error
 
 if TYPE_CHECKING:
-    from elastic_daemon.master.process import SupervisorResources
+    from elastic_daemon.head.master.process import SupervisorResources
 
 Bootstrap = Callable[[Settings, Mapping[str, str]], "SupervisorResources | int"]
 """Takes the settings and environment. Returns the resources for a supervisor in this process, or an exit status."""
@@ -145,7 +145,7 @@ def _run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], boots
 def run_serve(sources: SettingsSources, bootstrap: Bootstrap | None = None) -> int:
     """Run the daemon on the head node: the systemd shim, the master process and the supervisor all return from here."""
     from elastic_daemon.cli.commands.file_digests import digest_referenced_files
-    from elastic_daemon.master.systemd_shim import find_service_context, run_shim
+    from elastic_daemon.head.master.systemd_shim import find_service_context, run_shim
 
     reserve_title_space()
     service = find_service_context(sources.environ) if bootstrap is None else None
@@ -163,7 +163,7 @@ def run_serve(sources: SettingsSources, bootstrap: Bootstrap | None = None) -> i
             return link_or_status
         shim_link = link_or_status
     from elastic_daemon.cli.commands.serve import run_master
-    from elastic_daemon.supervisor.process import run_supervisor
+    from elastic_daemon.head.supervisor.process import run_supervisor
 
     configure_logging()
     log = structlog.get_logger("elastic_daemon")
@@ -241,7 +241,7 @@ def _apply_multinode_flags(args: argparse.Namespace, engine_flags: Sequence[str]
 
 def _drain_previous_daemon() -> None:
     """Gracefully stop a daemon that outlived a service restart with invalid settings, so that it loses no request."""
-    from elastic_daemon.master.systemd_shim import find_service_context, stop_detached_daemon
+    from elastic_daemon.head.master.systemd_shim import find_service_context, stop_detached_daemon
 
     if (service := find_service_context(os.environ)) is not None:
         stop_detached_daemon(service, os.environ)

@@ -13,7 +13,7 @@ from pathlib import Path
 import structlog
 
 from elastic_daemon.errors import StartError
-from elastic_daemon.process.runtime_files import FALLBACK_HOME
+from elastic_daemon.node.runtime.files import FALLBACK_HOME
 from elastic_daemon.settings import environment
 from elastic_daemon.settings.schema import Settings
 from watchdog.system.linux import pidfd_open

@@ -13,13 +13,13 @@ from pathlib import Path
 from elastic_daemon import __version__
 from elastic_daemon.cli.entrypoint import main
 from elastic_daemon.errors import StartError
-from elastic_daemon.master.process import SupervisorResources
-from elastic_daemon.master.upgrade import HandoffState
-from elastic_daemon.process.fence_word import FenceWord
-from elastic_daemon.process.launcher import ZygoteHandle
-from elastic_daemon.process.runtime_dir import InheritedRuntimeDir
-from elastic_daemon.process.shared_memory import SharedLog, SharedRecord
-from elastic_daemon.process.startup import set_process_title
+from elastic_daemon.head.master.process import SupervisorResources
+from elastic_daemon.head.master.upgrade import HandoffState
+from elastic_daemon.node.processes.launcher import ZygoteHandle
+from elastic_daemon.node.processes.startup import set_process_title
+from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
+from elastic_daemon.node.runtime.fence_word import FenceWord
+from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.master_messages import (
     FROM_MASTER,
@@ -34,7 +34,7 @@ from watchdog.system.sd_notify import NotifyConfig
 
 def take_over(handoff: HandoffState, *_: object) -> SupervisorResources:
     """Report readiness to the master process and wait until the old supervisor has exited. Raises StartError."""
-    from elastic_daemon.supervisor.fingerprint import protocol_fingerprint
+    from elastic_daemon.head.supervisor.fingerprint import protocol_fingerprint
 
     link = socket.socket(fileno=handoff.link_fd)
     if handoff.fingerprint != protocol_fingerprint():

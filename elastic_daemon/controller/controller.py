@@ -14,32 +14,32 @@ from dataclasses import replace
 from typing import assert_never
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.autoscaler import Autoscaler
-from elastic_daemon.controller.capacity import CapacityManager
-from elastic_daemon.controller.collective_faults import CollectiveFaultHandler
-from elastic_daemon.controller.corruption import CorruptionHandler
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
+from elastic_daemon.controller.capacity.rank_starts import CapacityManager
+from elastic_daemon.controller.capacity.verdict_enforcement import VerdictEnforcer
+from elastic_daemon.controller.capacity.verdicts import SuspectTracker
 from elastic_daemon.controller.deadlines import PEER_TIMEOUTS, Deadline
-from elastic_daemon.controller.experts import ExpertTracker
+from elastic_daemon.controller.experts.holdings import ExpertTracker
+from elastic_daemon.controller.experts.respread import RespreadManager
 from elastic_daemon.controller.frontend import FrontendLifecycle, FrontendState
-from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.health_report import PlacementView
-from elastic_daemon.controller.integrity_checks import IntegrityChecks
-from elastic_daemon.controller.kv_transfers import KvTransfers
+from elastic_daemon.controller.integrity.checks import IntegrityChecks
+from elastic_daemon.controller.integrity.corruption import CorruptionHandler
 from elastic_daemon.controller.membership import RankRecord, RankState, Status
-from elastic_daemon.controller.node_drains import NodeDrains
-from elastic_daemon.controller.node_readiness import NodeReadiness
-from elastic_daemon.controller.node_replacement import NodeReplacer
-from elastic_daemon.controller.operations import OperationManager
-from elastic_daemon.controller.planned_changes import PlannedChanges
+from elastic_daemon.controller.nodes.drains import NodeDrains
+from elastic_daemon.controller.nodes.readiness import NodeReadiness
+from elastic_daemon.controller.nodes.replacement import NodeReplacer
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.recovery import RecoveryCoordinator
-from elastic_daemon.controller.respread import RespreadManager
+from elastic_daemon.controller.recovery.collective_faults import CollectiveFaultHandler
+from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
+from elastic_daemon.controller.recovery.supervisor_failover import Failover
+from elastic_daemon.controller.scaling.autoscaler import Autoscaler
+from elastic_daemon.controller.scaling.kv_transfers import KvTransfers
+from elastic_daemon.controller.scaling.operations import OperationManager
+from elastic_daemon.controller.scaling.planned_changes import PlannedChanges
 from elastic_daemon.controller.shutdown import EXIT_BAD_CONFIG, EXIT_STOPPED, REASON_DRAIN_TIMEOUT, Shutdown
 from elastic_daemon.controller.state import STEPPING_PHASES, ControllerState, Phase
 from elastic_daemon.controller.status import StatusReporter
-from elastic_daemon.controller.supervisor_failover import Failover
-from elastic_daemon.controller.verdict_enforcement import VerdictEnforcer
-from elastic_daemon.controller.verdicts import SuspectTracker
 
 SHUTDOWN_PHASES = (Phase.STOPPING, Phase.ABORTING, Phase.EXITED)
 
@@ -259,7 +259,7 @@ class Controller:
                 self.autoscaler.on_sample(event)
             case p.RankCommand():
                 self.operations.on_rank_command(event)
-                if event.deed is p.RankAction.RELEASE:
+                if event.kind is p.RankOperation.RELEASE:
                     self.checks.on_released({event.rank})
             case p.AutomationSwitched():
                 self.capacity.automation_enabled = event.enabled

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from elastic_daemon.controller.membership import SERVING_STATES, Status
+from elastic_daemon.controller.placement import Hosts, IntArray, NodeCopies, Placement
+from elastic_daemon.controller.placement.model import count_held_slots
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryReport
-from elastic_daemon.placement import Hosts, IntArray, NodeCopies, Placement
-from elastic_daemon.placement.model import count_held_slots
 
 HEALTHY_STATUSES = (Status.OK, Status.DEGRADED, Status.RECOVERING)
 """The statuses for which `/health` returns 200. A load balancer must not drop a daemon that is recovering."""

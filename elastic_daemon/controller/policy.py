@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from elastic_daemon.placement import minimum_ranks
+from elastic_daemon.controller.placement import minimum_ranks
 
 ABORT_TIMEOUT_S: Final = 5.0
 """Time after the shutdown deadline to send errors for unfinished requests. Each takes 0.5 ms on a busy CPU, and there

@@ -7,11 +7,11 @@ from enum import StrEnum
 from typing import Any, Final
 
 from elastic_daemon.controller.deadlines import NO_RANK, Deadline, Deadlines
-from elastic_daemon.controller.doubted_steps import StepRecord
+from elastic_daemon.controller.integrity.doubted_steps import StepRecord
 from elastic_daemon.controller.membership import SERVING_STATES, Membership, RankRecord
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.protocol import Action, Identity, RecordEvent
-from elastic_daemon.controller.recovery_record import RecoveryPhase
+from elastic_daemon.controller.recovery.record import RecoveryPhase
 
 
 class Phase(StrEnum):

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from elastic_daemon.controller.capacity import CapacityManager
+from elastic_daemon.controller.capacity.rank_starts import CapacityManager
+from elastic_daemon.controller.capacity.verdicts import SuspectTracker
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.experts import ExpertTracker
+from elastic_daemon.controller.experts.holdings import ExpertTracker
 from elastic_daemon.controller.frontend import FrontendLifecycle
 from elastic_daemon.controller.health_report import PlacementView
-from elastic_daemon.controller.kv_transfers import KvTransfers
 from elastic_daemon.controller.membership import SERVING_STATES, RankState, Status
+from elastic_daemon.controller.placement import survivable_losses
 from elastic_daemon.controller.protocol import HealthSnapshot, MembershipSnapshot, Publish, RankHealth, RecoveryKind
-from elastic_daemon.controller.recovery import RecoveryCoordinator
+from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
+from elastic_daemon.controller.scaling.kv_transfers import KvTransfers
 from elastic_daemon.controller.state import COMPUTING_PHASES, STEPPING_PHASES, ControllerState, Phase
-from elastic_daemon.controller.verdicts import SuspectTracker
-from elastic_daemon.placement import survivable_losses
 
 
 @dataclass

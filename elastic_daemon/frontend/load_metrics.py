@@ -22,7 +22,6 @@ ORCA_FORMAT_HEADER, ORCA_LOAD_HEADER = b"endpoint-load-metrics-format", b"endpoi
 class GroupLoad:
     """The group's `waiting` requests, including those without a rank, and its mean `kv_cache_usage`."""
 
-    wire_tag = "GroupLoad"
     waiting: int = 0
     kv_cache_usage: float = 0.0
 

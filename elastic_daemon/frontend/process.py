@@ -31,7 +31,7 @@ from elastic_daemon.frontend.requests.ledger import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
 from elastic_daemon.frontend.sandbox.offload import start_sandboxes
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
-from elastic_daemon.process.startup import enable_stack_dumps
+from elastic_daemon.node.processes.startup import enable_stack_dumps
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire.codec import MAX_LINE_BYTES, Decoder, encode

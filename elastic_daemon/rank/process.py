@@ -18,10 +18,10 @@ from vllm.v1.engine.utils import EngineZmqAddresses
 from elastic_daemon import patches
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
-from elastic_daemon.process import resources
-from elastic_daemon.process.exit_detection import acquire_lifeline
-from elastic_daemon.process.fence_word import FenceWord
-from elastic_daemon.process.startup import enable_stack_dumps
+from elastic_daemon.node import resources
+from elastic_daemon.node.processes.exit_detection import acquire_lifeline
+from elastic_daemon.node.processes.startup import enable_stack_dumps
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.device_probe import probe_device
 from elastic_daemon.rank.engine.core import ElasticEngineCore
 from elastic_daemon.rank.errors import RankFailure, is_device_fault, summarize_error

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.protocol import (
     AutoscaleReport,
     RankChecked,
@@ -22,7 +23,6 @@ from elastic_daemon.controller.protocol import (
     RecoveryKind,
     RecoveryReport,
 )
-from elastic_daemon.placement import Source
 from elastic_daemon.telemetry.exposition import RegistryRenderer
 from elastic_daemon.telemetry.integrity import IntegrityMetrics
 

@@ -1,9 +1,8 @@
-"""Encodes typed messages as lines of JSON: the message's `wire_tag`, then its fields.
+"""Encodes typed messages as lines of JSON: the name of the message's class, then its fields.
 
     ["Fence",{"rank":2,"epoch":5}]
 
 Decoding validates a line against the type annotations of its class. Nothing is unpickled.
-A tag never changes, so a message class can move or be renamed without breaking live upgrades.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import msgspec
 import numpy as np
 import structlog
 
-from elastic_daemon.placement import IntArray, Placement
+from elastic_daemon.controller.placement import IntArray, Placement
 
 log = structlog.get_logger(__name__)
 
@@ -46,8 +45,13 @@ def _with_cached_fields(message: Any) -> object:
     return values
 
 
+def wire_tag(type_: type) -> str:
+    """Return a class's name on the wire. Only messages that different releases must understand set their own."""
+    return getattr(type_, "wire_tag", type_.__name__)
+
+
 def encode(message: Any) -> bytes:
-    envelope = (message.wire_tag, _with_cached_fields(message))
+    envelope = (wire_tag(type(message)), _with_cached_fields(message))
     try:
         return _ENCODER.encode(envelope) + b"\n"
     except UnicodeEncodeError:  # an error text can contain a file name that is not valid UTF-8
@@ -60,7 +64,7 @@ class Decoder(Generic[T]):
 
     def __init__(self, union: Any) -> None:
         types = get_args(union) or (union,)
-        self._decoders = {type_.wire_tag: msgspec.json.Decoder(type_, dec_hook=_decode_hook) for type_ in types}
+        self._decoders = {wire_tag(type_): msgspec.json.Decoder(type_, dec_hook=_decode_hook) for type_ in types}
 
     def decode(self, line: bytes) -> T | None:
         """Return the message, or None for an unknown tag. Raise InvalidMessage if it is malformed. Both are logged."""

@@ -11,7 +11,6 @@ class KnownCopies:
     ones are evicted last. The `redundant` ones have several replicas. The `obsolete` ones are deleted at once, because
     their experts have moved to other nodes."""
 
-    wire_tag = "KnownCopies"
     needed: tuple[tuple[int, int], ...] = ()
     redundant: tuple[tuple[int, int], ...] = ()
     obsolete: tuple[tuple[int, int], ...] = ()

@@ -11,14 +11,11 @@ from elastic_daemon.controller import protocol as p
 class FrontendHello:
     """The first message on each connection."""
 
-    wire_tag = "FrontendHello"
-
 
 @dataclass(frozen=True)
 class RequestsMoved:
     """`count` requests were moved off the draining `rank`. Precedes `FrontendMoved`."""
 
-    wire_tag = "RequestsMoved"
     rank: int
     count: int
 
@@ -27,7 +24,6 @@ class RequestsMoved:
 class RequestsLost:
     """`count` requests failed or were truncated, for the given `reason`."""
 
-    wire_tag = "RequestsLost"
     count: int
     reason: str
 
@@ -35,8 +31,6 @@ class RequestsLost:
 @dataclass(frozen=True)
 class SettingsApplied:
     """Acknowledges one `FrontendSettings` message, which is now in effect."""
-
-    wire_tag = "SettingsApplied"
 
 
 @dataclass(frozen=True)
@@ -55,7 +49,6 @@ class FrontendStats:
     logits that were resolved since the last report, by outcome.
     """
 
-    wire_tag = "FrontendStats"
     in_flight: int
     in_flight_by_rank: dict[int, int]
     refused: int
@@ -73,8 +66,6 @@ class FrontendStats:
 class Drained:
     """All requests are finished."""
 
-    wire_tag = "Drained"
-
 
 @dataclass(frozen=True)
 class ResponsesListed:
@@ -83,7 +74,6 @@ class ResponsesListed:
     `complete` is false if the front end's memory does not reach back far enough.
     """
 
-    wire_tag = "ResponsesListed"
     serial: int
     count: int
     ids: tuple[str, ...]
@@ -117,7 +107,6 @@ class Membership:
     ranks have dropped all cached blocks because of corruption.
     """
 
-    wire_tag = "Membership"
     epoch: int
     serving: bool
     hold: bool
@@ -149,7 +138,6 @@ class FrontendSettings:
     `Drain` refuses nothing: it ends once no request has run for a few seconds.
     """
 
-    wire_tag = "FrontendSettings"
     keys: tuple[str, ...] = field(repr=False)
     admin_key: str | None = field(repr=False)
     loopback: bool
@@ -169,7 +157,6 @@ class RankExitCause:
     """Whether a lost rank `crashed` or was killed externally. If known in time, it precedes the `Membership` without
     that rank. It is sent again, with `crashed` false, if the rank's GPU turns out to be faulty."""
 
-    wire_tag = "RankExitCause"
     incarnation: int
     crashed: bool
 
@@ -178,7 +165,6 @@ class RankExitCause:
 class Drain:
     """Refuse new generation, and finish the running requests and background responses within `timeout_s`."""
 
-    wire_tag = "Drain"
     timeout_s: float
 
 
@@ -189,7 +175,6 @@ class ListResponses:
     `ResponsesListed` has the same `serial`.
     """
 
-    wire_tag = "ListResponses"
     serial: int
     since: float | None
 

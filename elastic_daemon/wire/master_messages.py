@@ -13,14 +13,11 @@ MAX_PACKET_BYTES = 1 << 16
 class SupervisorHeartbeat:
     """Sent twice a second by the control loop. The master process replaces a supervisor that stays silent."""
 
-    wire_tag = "SupervisorHeartbeat"
-
 
 @dataclass(frozen=True)
 class Notify:
     """sd_notify(3) `fields` to forward to systemd, which does not accept them from the supervisor."""
 
-    wire_tag = "Notify"
     fields: dict[str, str | int]
 
 
@@ -28,21 +25,15 @@ class Notify:
 class CheckRuntimeDir:
     """Check that the runtime directory still exists. The reply is `RuntimeDirStatus`."""
 
-    wire_tag = "CheckRuntimeDir"
-
 
 @dataclass(frozen=True)
 class UsePlainPath:
     """Use the runtime directory's plain path, because children cannot reach it through the master's file descriptor."""
 
-    wire_tag = "UsePlainPath"
-
 
 @dataclass(frozen=True)
 class DaemonExiting:
     """The daemon is exiting. Do not replace this supervisor, whatever its exit status."""
-
-    wire_tag = "DaemonExiting"
 
 
 @dataclass(frozen=True)
@@ -50,7 +41,6 @@ class RuntimeDirStatus:
     """Sent on request and after a change. `moved` means that the runtime directory was deleted and has been recreated.
     `error` is why operators cannot reach the daemon at the configured path."""
 
-    wire_tag = "RuntimeDirStatus"
     moved: bool
     error: str | None
 
@@ -60,7 +50,6 @@ class StartUpgrade:
     """Start a successor from the installed code, which must have this protocol `fingerprint`. The reply is the
     successor's `SuccessorReady` or `UpgradeRejected`."""
 
-    wire_tag = "StartUpgrade"
     fingerprint: str
 
 
@@ -68,14 +57,11 @@ class StartUpgrade:
 class SteppedDown:
     """The supervisor is done, and the successor may replace it."""
 
-    wire_tag = "SteppedDown"
-
 
 @dataclass(frozen=True)
 class SuccessorReady:
     """A successor of this `version` can take over once the supervisor steps down."""
 
-    wire_tag = "SuccessorReady"
     version: str
 
 
@@ -92,14 +78,10 @@ class ReplaceSupervisor:
     """The service was restarted: reload the settings and upgrade to the installed code. The reply is `SteppedDown`, or
     `UpgradeRejected` if the ranks must restart too."""
 
-    wire_tag = "ReplaceSupervisor"
-
 
 @dataclass(frozen=True)
 class ActivateSuccessor:
     """Tells the successor that the previous supervisor has exited."""
-
-    wire_tag = "ActivateSuccessor"
 
 
 FromSupervisor = (

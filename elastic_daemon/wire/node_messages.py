@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from elastic_daemon.controller.head_failover import HeadInfo, ReplicatedState
+from elastic_daemon.controller.nodes.head_failover import HeadInfo, ReplicatedState
 from elastic_daemon.controller.protocol import CopiesDropped, CopiesListed, GpuSeen
 from elastic_daemon.wire.codec import Decoder
 from elastic_daemon.wire.copy_messages import KnownCopies
@@ -56,7 +56,6 @@ class AgentHello:
     its last `ReplicatedState`, still encoded, so that an agent with another protocol can be told why it is refused.
     """
 
-    wire_tag = "AgentHello"
     host: str
     release: str
     gpus: tuple[str, ...]
@@ -72,7 +71,6 @@ class AgentHello:
 class AgentReady:
     """The node can start ranks on `gpus`. Its `model_info` and `model_digest` must match the head node's."""
 
-    wire_tag = "AgentReady"
     model_info: ModelInfo
     model_digest: str
     gpus: tuple[str, ...]
@@ -82,7 +80,6 @@ class AgentReady:
 class AgentFailed:
     """The node cannot serve this model, because of `error`."""
 
-    wire_tag = "AgentFailed"
     error: str
 
 
@@ -90,7 +87,6 @@ class AgentFailed:
 class RankForked:
     """The reply to a successful `StartRemoteRank`, with the pids of the `rank`."""
 
-    wire_tag = "RankForked"
     rank: RemoteRank
 
 
@@ -98,7 +94,6 @@ class RankForked:
 class RankForkFailed:
     """The reply to a `StartRemoteRank` that failed with `error`."""
 
-    wire_tag = "RankForkFailed"
     rank: int
     incarnation: int
     error: str
@@ -108,7 +103,6 @@ class RankForkFailed:
 class RemoteRankExited:
     """A rank's process has exited or is exiting. `exit_reason` is null if unknown."""
 
-    wire_tag = "RemoteRankExited"
     rank: int
     incarnation: int
     exit_reason: str | None
@@ -118,7 +112,6 @@ class RemoteRankExited:
 class RankReaped:
     """A rank's process was reaped with this exit `status`."""
 
-    wire_tag = "RankReaped"
     rank: int
     incarnation: int
     status: str
@@ -128,7 +121,6 @@ class RankReaped:
 class EpochFenced:
     """All ranks on this node now discard steps of epochs before `epoch`."""
 
-    wire_tag = "EpochFenced"
     epoch: int
 
 
@@ -136,7 +128,6 @@ class EpochFenced:
 class NodeGpus:
     """The state of all the node's `gpus`, as seen by its watchdog."""
 
-    wire_tag = "NodeGpus"
     gpus: tuple[GpuSeen, ...]
 
 
@@ -144,7 +135,6 @@ class NodeGpus:
 class NodeVerdict:
     """A verdict of the node's watchdog. `body` is as in docs/watchdog.md, with GPU names that lack the node suffix."""
 
-    wire_tag = "NodeVerdict"
     body: dict[str, Any]
 
 
@@ -152,7 +142,6 @@ class NodeVerdict:
 class NodeWatchdogStatus:
     """The node's watchdog is down with `error`, or up again if that is null. If `final`, it is not restarted."""
 
-    wire_tag = "NodeWatchdogStatus"
     error: str | None = None
     final: bool = False
 
@@ -161,7 +150,6 @@ class NodeWatchdogStatus:
 class AgentHeartbeat:
     """Sent ten times a second. `pages` has each rank's heartbeat page in base64, by incarnation."""
 
-    wire_tag = "AgentHeartbeat"
     pages: dict[int, str]
 
 
@@ -169,7 +157,6 @@ class AgentHeartbeat:
 class AgentLeaving:
     """The agent was told to stop, and exits when it has no ranks left, or after `within_s`."""
 
-    wire_tag = "AgentLeaving"
     within_s: float
 
 
@@ -186,7 +173,6 @@ class JoinConfig:
     """`configure` is the request for the node's zygote. The agent kills ranks of any daemon but `daemon_id`, unless
     that daemon will `adopt` them. Without a head, it keeps its ranks for `head_timeout_s`."""
 
-    wire_tag = "JoinConfig"
     daemon_id: str
     configure: Configure
     adopt: bool = False
@@ -206,14 +192,11 @@ class JoinRejected:
 class JoinAccepted:
     """The reply to `AgentReady`: the node has joined."""
 
-    wire_tag = "JoinAccepted"
-
 
 @dataclass(frozen=True)
 class StartRemoteRank:
     """Fork a rank on the node's `gpus`. The agent replaces the paths and addresses in `request` with its own."""
 
-    wire_tag = "StartRemoteRank"
     request: ForkRank
     gpus: tuple[str, ...]
 
@@ -222,7 +205,6 @@ class StartRemoteRank:
 class KillRemoteRank:
     """Kill a rank, after logging its stacks if `dump_stacks` is set."""
 
-    wire_tag = "KillRemoteRank"
     rank: int
     incarnation: int
     dump_stacks: bool
@@ -232,7 +214,6 @@ class KillRemoteRank:
 class WatchLifeline:
     """Watch the `lifeline` of a rank."""
 
-    wire_tag = "WatchLifeline"
     rank: int
     incarnation: int
     lifeline: str
@@ -242,7 +223,6 @@ class WatchLifeline:
 class FenceEpoch:
     """Fence all epochs before `epoch` for all ranks of the node at once. The reply is `EpochFenced`."""
 
-    wire_tag = "FenceEpoch"
     epoch: int
 
 
@@ -250,7 +230,6 @@ class FenceEpoch:
 class ReleaseGpu:
     """An operator released this `gpu` from quarantine."""
 
-    wire_tag = "ReleaseGpu"
     gpu: str
 
 
@@ -258,15 +237,12 @@ class ReleaseGpu:
 class PrefetchCheckpoint:
     """Read the uncached parts of the checkpoint into the page cache."""
 
-    wire_tag = "PrefetchCheckpoint"
-
 
 @dataclass(frozen=True)
 class ShutdownStarted:
     """The daemon is draining for at most `remaining_s`. An agent that is stopped too keeps its ranks until
     `Shutdown`."""
 
-    wire_tag = "ShutdownStarted"
     remaining_s: float
 
 
@@ -274,7 +250,6 @@ class ShutdownStarted:
 class Shutdown:
     """The daemon is exiting. Kill its ranks, or with `keep_ranks` leave them to the next head."""
 
-    wire_tag = "Shutdown"
     keep_ranks: bool = False
 
 
@@ -283,7 +258,6 @@ class HeadHeartbeat:
     """Sent twice a second. `unready_reason` is null if the node's readiness probe should succeed. While
     `moves_pending`, requests may still need the KV blocks of ranks that have left."""
 
-    wire_tag = "HeadHeartbeat"
     unready_reason: str | None
     moves_pending: bool = True
 
@@ -292,7 +266,6 @@ class HeadHeartbeat:
 class LeaveRejected:
     """The reply to `AgentLeaving` if the node's ranks cannot move away, for the given `reason`."""
 
-    wire_tag = "LeaveRejected"
     reason: str
 
 

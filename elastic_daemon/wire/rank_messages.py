@@ -6,14 +6,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.placement import IntArray
+from elastic_daemon.controller.placement import IntArray
 
 
 @dataclass(frozen=True)
 class RankHello:
     """The first message to each supervisor. `lifeline` is the lifeline's file; without one, exits are seen later."""
 
-    wire_tag = "RankHello"
     rank: int
     incarnation: int
     lifeline: str | None
@@ -23,7 +22,6 @@ class RankHello:
 class EngineHandshake:
     """vLLM's ready `response` in base64, to be forwarded to the front end. Precedes `RankReady`."""
 
-    wire_tag = "EngineHandshake"
     response: str
 
 
@@ -31,7 +29,6 @@ class EngineHandshake:
 class Reply:
     """The `result` or the `error` of the `Call` with this `id`."""
 
-    wire_tag = "Reply"
     id: int
     result: Any
     error: str | None
@@ -49,7 +46,6 @@ FromRank = RankHello | RankReport | Reply
 class SetLogLevel:
     """Set the log `level`. Sent after `RankHello` and when a reload changes the level."""
 
-    wire_tag = "SetLogLevel"
     level: str
 
 
@@ -57,7 +53,6 @@ class SetLogLevel:
 class Rendezvous:
     """The rendezvous store's `host`, `port` and key `prefix`. Sent after `RankHello`; each supervisor has its own."""
 
-    wire_tag = "Rendezvous"
     host: str
     port: int
     prefix: str
@@ -71,7 +66,6 @@ class Call:
     null after the last chunk.
     """
 
-    wire_tag = "Call"
     id: int
     name: str
     chunk: int = 0

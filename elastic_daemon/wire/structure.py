@@ -15,6 +15,8 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel
 
+from elastic_daemon.wire.codec import wire_tag
+
 
 def fingerprint(types: Iterable[Any], constants: Iterable[int]) -> str:
     structure = [*map(describe_type, types), *map(str, constants)]
@@ -37,7 +39,7 @@ def describe_type(type_: Any) -> str:
         return type_.__name__
     hints = get_type_hints(type_)
     described = ",".join(f"{name}:{describe_type(hints[name])}" for name in names)
-    return f"{getattr(type_, 'wire_tag', '')}({described})"
+    return f"{wire_tag(type_)}({described})"
 
 
 def _field_names(type_: type) -> tuple[str, ...] | None:

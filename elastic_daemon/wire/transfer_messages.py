@@ -10,7 +10,6 @@ class ReceiveKv:
     """Wait for the KV blocks of `incarnation`, and stop after `timeout_s`. The replies name the `transfer`:
     `KvPortOpened`, and then `KvTransferEnded`."""
 
-    wire_tag = "ReceiveKv"
     transfer: str
     incarnation: int
     timeout_s: float
@@ -20,7 +19,6 @@ class ReceiveKv:
 class KvPortOpened:
     """The destination of the `transfer` listens at `address` and `port`, for one connection with the nodes' key."""
 
-    wire_tag = "KvPortOpened"
     transfer: str
     address: str
     port: int
@@ -31,7 +29,6 @@ class SendKv:
     """Send the KV blocks of the running requests of `incarnation` to `address` and `port`, within `timeout_s`. The
     only reply is a `KvTransferEnded` for the `transfer`, if the destination cannot be reached."""
 
-    wire_tag = "SendKv"
     transfer: str
     incarnation: int
     address: str
@@ -43,7 +40,6 @@ class SendKv:
 class KvTransferEnded:
     """The `transfer` stored this many `blocks`, of `size` bytes in all. `error` is null unless it was cut short."""
 
-    wire_tag = "KvTransferEnded"
     transfer: str
     blocks: int = 0
     size: int = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from elastic_daemon.model_size.file_identity import FileIdentities
+from elastic_daemon.checkpoint.file_identity import FileIdentities
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.wire.frontend_messages import FrontendSettings
@@ -21,7 +21,6 @@ class Configure:
     to all ranks, because they run the checks in the same steps.
     """
 
-    wire_tag = "Configure"
     arguments: tuple[str, ...]
     ranks: int
     max_ranks: int
@@ -41,7 +40,6 @@ class Configure:
 class CheckAccess:
     """Check that children can access `path`, which leads through a file descriptor. The reply is `AccessResult`."""
 
-    wire_tag = "CheckAccess"
     path: str
 
 
@@ -57,7 +55,6 @@ class ForkRank:
     in total. With 0 bytes, the rank only reads.
     """
 
-    wire_tag = "ForkRank"
     rank: int
     incarnation: int
     members: tuple[int, ...]
@@ -89,7 +86,6 @@ class ForkFrontend:
     requests that the supervisor has held for it.
     """
 
-    wire_tag = "ForkFrontend"
     control_socket: str
     http_socket: str
     listen_fds: tuple[int, ...]
@@ -108,7 +104,6 @@ class ForkFrontend:
 class Reap:
     """Wait for the child `pid` to exit, reap it and kill its TP workers. The reply is `Reaped`."""
 
-    wire_tag = "Reap"
     pid: int
 
 
@@ -117,15 +112,12 @@ class ListChildren:
     """A supervisor's first request after a failover. The `ChildList` reply echoes `token`, because replies to the
     previous supervisor may still arrive."""
 
-    wire_tag = "ListChildren"
     token: str
 
 
 @dataclass(frozen=True)
 class GetModelDigest:
     """Request the `ModelDigest`, which all nodes must agree on."""
-
-    wire_tag = "GetModelDigest"
 
 
 ForkRequest = ForkRank | ForkFrontend
@@ -145,7 +137,6 @@ class ModelInfo:
     `--kv-offloading-size`, which its segment of the pool also provides.
     """
 
-    wire_tag = "ModelInfo"
     model: str
     experts: int
     slots: int
@@ -167,7 +158,6 @@ class DownloadProgress:
     """Sent each second in which a download of `repository` progresses, before `ModelInfo`. It has reached `done_bytes`
     of `total_bytes`, which is 0 if unknown."""
 
-    wire_tag = "DownloadProgress"
     repository: str
     done_bytes: int
     total_bytes: int
@@ -181,7 +171,6 @@ class DownloadProgress:
 class AccessResult:
     """Whether the path is `accessible` to children."""
 
-    wire_tag = "AccessResult"
     accessible: bool
 
 
@@ -189,7 +178,6 @@ class AccessResult:
 class Forked:
     """The child's `pid`, and the `worker_pids` of its TP workers, which exit with it."""
 
-    wire_tag = "Forked"
     pid: int
     worker_pids: tuple[int, ...] = ()
 
@@ -198,7 +186,6 @@ class Forked:
 class Reaped:
     """A description of the child's exit `status`."""
 
-    wire_tag = "Reaped"
     status: str
 
 
@@ -217,7 +204,6 @@ class ChildList:
     """All `children` that have not been reaped, including exited ones. `token` echoes the request. `model_info` is the
     reply to `Configure`, or null if there was none."""
 
-    wire_tag = "ChildList"
     token: str
     model_info: ModelInfo | None
     children: tuple[ChildInfo, ...]
@@ -227,7 +213,6 @@ class ChildList:
 class ModelDigest:
     """A `digest` of the model's files that is independent of their location, or a Hugging Face model's commit."""
 
-    wire_tag = "ModelDigest"
     digest: str
 
 
@@ -235,7 +220,6 @@ class ModelDigest:
 class ZygoteError:
     """The reply to a request that failed with `error`. `exit_code` is the daemon's exit status for that error."""
 
-    wire_tag = "ZygoteError"
     error: str
     exit_code: int
 

@@ -8,7 +8,7 @@ import pytest
 from torch.distributed import TCPStore
 
 from bench.lib.child_process import spawn_child
-from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.node.processes.launcher import CHILD_ENV_DEFAULTS
 from elastic_daemon.rank.distributed import nccl
 
 ENVIRONMENT = {**CHILD_ENV_DEFAULTS, **nccl.REQUIRED_NCCL_ENV, "NCCL_MULTI_RANK_GPU_ENABLE": "1"}

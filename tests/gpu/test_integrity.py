@@ -12,8 +12,8 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 from bench.gpu_drill.session import GPU_ENVIRONMENT
-from elastic_daemon.controller.audit_vote import audits_agree
-from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.controller.integrity.audit_vote import audits_agree
+from elastic_daemon.node.processes.launcher import CHILD_ENV_DEFAULTS
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]

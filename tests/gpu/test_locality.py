@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(),
 
 @pytest.mark.skipif(not os.path.isdir("/sys/devices/system/node"), reason="this kernel shows no NUMA nodes")
 def test_gpu_numa_node_is_found():
-    from elastic_daemon.process.resources import bind_threads
+    from elastic_daemon.node.resources import bind_threads
     from elastic_daemon.rank.process import bind_to_gpu_numa_node
 
     before = os.sched_getaffinity(0)

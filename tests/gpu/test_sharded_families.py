@@ -13,7 +13,7 @@ if not torch.cuda.is_available():
 
 from bench.gpu.formats.benchmark import compare_outputs
 from bench.gpu_drill.session import GPU_ENVIRONMENT
-from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.node.processes.launcher import CHILD_ENV_DEFAULTS
 from tests.contract.models.families import ON_GPU
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(900)]

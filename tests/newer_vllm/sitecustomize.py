@@ -78,7 +78,7 @@ def treat_cpu_as_accelerator(devices: ModuleType) -> None:
 
 
 PATCHED = {
-    "elastic_daemon.process.installed_code": keep_finder_first,
+    "elastic_daemon.node.processes.installed_code": keep_finder_first,
     "elastic_daemon.vllm_compat.versions": allow_all_versions_on_cpu,
     "elastic_daemon.rank.preload": drop_missing_preloads,
     "triton.runtime.interpreter": speed_up_interpreter,

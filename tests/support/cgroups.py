@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.process.resources import CGROUP_ROOT, PROC_CGROUP
+from elastic_daemon.node.resources import CGROUP_ROOT, PROC_CGROUP
 
 
 @dataclass(frozen=True)

@@ -117,10 +117,10 @@ HELP_COMMAND = r"elastic-daemon COMMAND --help"
 BENCH_COMMAND = r"(\.venv/bin/)?python -m (?P<module>bench(?:\.\w+)+)"
 BENCH_SMOKE_ARGS = {
     "bench.placement": ("--trials", "1"),  # the test also reduces it to two layers
-    "bench.balance": ("--help",),  # tests/unit/placement/test_balance.py and test_tally.py compute its rows
+    "bench.balance": ("--help",),  # tests/unit/controller/placement/test_balance.py and test_tally.py compute its rows
     "bench.heartbeat_cost": ("--seconds", "0.02"),
     "bench.expert_copies": ("--mib", "1", "--experts", "2", "--passes", "1"),
-    "bench.links": ("--help",),  # tests/unit/multinode/test_client_proxy.py runs it
+    "bench.links": ("--help",),  # tests/unit/cluster/test_client_proxy.py runs it
     "bench.gpu.draws": ("--streams", "1", "--tokens", "2"),
     "bench.gpu_drill": ("--list",),  # tests/e2e/drills/test_gpu_drill.py runs it on CPU ranks
     "bench.recovery": ("--help",),  # this and the following take minutes
@@ -165,7 +165,7 @@ RUN_BY_OTHER_TESTS = (
     (r"elastic-daemon autoscale( on| off)?$", "tests/unit/cli/test_autoscale_command.py", '"autoscale", switch'),
     (r"elastic-daemon plan .*--trace \S", "tests/unit/cli/test_trace_replay.py", '"--trace"'),
     (r"elastic-watchdog device-plugin", "tests/unit/watchdog/test_device_plugin.py", 'main(["device-plugin"'),
-    (r"openssl req ", "tests/unit/multinode/test_links.py", "subprocess.run(KEYGEN_COMMAND"),
+    (r"openssl req ", "tests/unit/cluster/test_links.py", "subprocess.run(KEYGEN_COMMAND"),
     (
         r"\.venv/bin/python scripts/vllm_symbols\.py",
         "tests/unit/project/test_vllm_source.py",

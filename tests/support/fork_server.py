@@ -27,8 +27,8 @@ import types
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NoReturn
 
-from elastic_daemon.process import launcher
-from elastic_daemon.process.startup import set_process_title
+from elastic_daemon.node.processes import launcher
+from elastic_daemon.node.processes.startup import set_process_title
 from tests.support.environment import SETTINGS
 from watchdog.system import linux
 from watchdog.system.linux import die_with_parent
@@ -36,7 +36,7 @@ from watchdog.system.linux import die_with_parent
 READY_TIMEOUT_S = 180.0
 SOCKET_VARIABLE = "TESTS_FORK_SERVER"
 """Names the socket of a fork server that all pytest workers share. scripts/test.sh starts one."""
-FORKED_MODULES = ("elastic_daemon.cli", "elastic_daemon.zygote")
+FORKED_MODULES = ("elastic_daemon.cli", "elastic_daemon.node.zygote.process")
 """A forked program that runs one of these with `python -m` gets a fork too."""
 XDIST_WORKER = "import sys;exec(eval(sys.stdin.readline()))"
 """The `python -c` argument with which pytest-xdist starts a worker."""
@@ -274,9 +274,9 @@ if __name__ == "__main__":
     os.environ.update(SETTINGS)
     gc.disable()
     from elastic_daemon.cli.commands import operate, status  # noqa: F401
+    from elastic_daemon.head.supervisor import process as supervisor  # noqa: F401
+    from elastic_daemon.node.zygote.process import import_engine
     from elastic_daemon.settings.schema import BUNDLED_MODEL
-    from elastic_daemon.supervisor import process as supervisor  # noqa: F401
-    from elastic_daemon.zygote import import_engine
 
     import_engine()
     from elastic_daemon.rank import preload

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
-from elastic_daemon.kv_pool.pool import Pool, ShardIO
-from elastic_daemon.kv_pool.segment import Bytes, Layout, Location
+from elastic_daemon.node.kv_pool.pool import Pool, ShardIO
+from elastic_daemon.node.kv_pool.segment import Bytes, Layout, Location
 
 LAYOUT = Layout(b"m" * 32, block_bytes=48, shards=2)
 

@@ -10,7 +10,7 @@ from typing import NoReturn
 
 import pytest
 
-from elastic_daemon.process.resources import file_system_capacity
+from elastic_daemon.node.resources import file_system_capacity
 
 PACKAGES = {
     "systemd-analyze": "systemd",

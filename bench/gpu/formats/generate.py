@@ -23,8 +23,8 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from bench.gpu.formats.integrity import IntegrityChecks
 from elastic_daemon import patches
+from elastic_daemon.controller.placement import initial
 from elastic_daemon.patches.cpu import rotary_per_head
-from elastic_daemon.placement import initial
 from elastic_daemon.rank.experts.load_plans import PermutationLoadPlan, ReplayLoadPlan
 from elastic_daemon.rank.experts.moe_layers import find_moe_layers
 from elastic_daemon.rank.experts.slots import SlotAssignment

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from elastic_daemon.controller.audit_vote import audits_agree
+from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.model_weights import (
     iter_derived_constants,

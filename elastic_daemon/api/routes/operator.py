@@ -82,7 +82,7 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
             return not_found(f"unknown operation {operation}; GET /operations lists the known ones")
         return JSONResponse(operation_json(report, _active_rank_count(plane)))
 
-    def add_rank_route(action: p.RankAction) -> None:
+    def add_rank_route(action: p.RankOperation) -> None:
         @router.post(f"/ranks/{{rank}}/{action.value}", name=f"{action.value}_rank")
         async def run_rank_action(rank: str, request: Request) -> JSONResponse:
             body = await read_body(request, OperationBody)
@@ -91,7 +91,7 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
             command = p.RankCommand(new_operation_id(), int(rank), action, body.drain_timeout)
             return await _submit(plane, command, body.wait)
 
-    for action in p.RankAction:
+    for action in p.RankOperation:
         add_rank_route(action)
 
     @router.post("/gpus/{uuid}/release")

@@ -20,22 +20,22 @@ import structlog
 from elastic_daemon import __version__
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
+from elastic_daemon.cluster.agent import Agent, AgentConfig
+from elastic_daemon.cluster.client_proxy import ClientPorts
+from elastic_daemon.cluster.health_server import HealthServer
+from elastic_daemon.cluster.rank_proxy import HeadAddress, RankProxy, connect_to_head
+from elastic_daemon.cluster.tls import load_client_context
 from elastic_daemon.errors import NETWORK_DOWN_ERRNOS, ConfigError
-from elastic_daemon.master.upgrade import EXPORTED_ENV_VARS
-from elastic_daemon.multinode.agent import Agent, AgentConfig
-from elastic_daemon.multinode.client_proxy import ClientPorts
-from elastic_daemon.multinode.health_server import HealthServer
-from elastic_daemon.multinode.network import find_interface, get_source_address
-from elastic_daemon.multinode.rank_proxy import HeadAddress, RankProxy, connect_to_head
-from elastic_daemon.multinode.tls import load_client_context
-from elastic_daemon.process.launcher import warn_if_no_home
-from elastic_daemon.process.resources import warn_if_oom_kills_cgroup
-from elastic_daemon.process.runtime_dir import RuntimeDir
-from elastic_daemon.process.startup import reserve_title_space
+from elastic_daemon.head.master.upgrade import EXPORTED_ENV_VARS
+from elastic_daemon.head.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
+from elastic_daemon.node.network import find_interface, get_source_address
+from elastic_daemon.node.processes.launcher import warn_if_no_home
+from elastic_daemon.node.processes.startup import reserve_title_space
+from elastic_daemon.node.resources import warn_if_oom_kills_cgroup
+from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.settings.environment import require_modelscope
 from elastic_daemon.settings.schema import DEFAULT_AGENT_DRAIN_TIMEOUT_S, FOREVER_S, MAX_RANKS, Settings, is_port
 from elastic_daemon.settings.sources import SettingsSources
-from elastic_daemon.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
 from elastic_daemon.telemetry.logs import configure_logging
 from watchdog.system.linux import has_controlling_terminal
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier

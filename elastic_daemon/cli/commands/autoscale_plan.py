@@ -6,13 +6,13 @@ import argparse
 import math
 from dataclasses import dataclass
 
+from elastic_daemon.checkpoint.size import ModelSize
 from elastic_daemon.cli.commands.capacity_plan import GIB, FailureModel, RedundancyOption, option_for_losses
 from elastic_daemon.cli.commands.trace_file import read_trace
 from elastic_daemon.cli.commands.trace_plot import render_plot
 from elastic_daemon.cli.commands.trace_replay import ReplaySummary, replay, summarize
 from elastic_daemon.cli.plan_arguments import DEFAULT_DOWN_WINDOW_S, DEFAULT_START_S
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.model_size import ModelSize
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.schema import Settings
 

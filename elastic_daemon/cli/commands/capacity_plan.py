@@ -11,11 +11,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from elastic_daemon.checkpoint.size import ModelSize
+from elastic_daemon.checkpoint.size.tp_sizes import EMPTY_CONFIG, TextConfig, valid_tp_sizes
 from elastic_daemon.cli.arguments import DEFAULT_MTBF_HOURS, DEFAULT_RECOVERY_S, DEFAULT_REPAIR_HOURS
-from elastic_daemon.kv_pool.sizing import count_dead_ranks
-from elastic_daemon.model_size import ModelSize
-from elastic_daemon.model_size.tp_sizes import EMPTY_CONFIG, TextConfig, valid_tp_sizes
-from elastic_daemon.placement import PlacementError, evenly_shared, minimum_ranks, slots_per_rank, survivable_losses
+from elastic_daemon.controller.placement import (
+    PlacementError,
+    evenly_shared,
+    minimum_ranks,
+    slots_per_rank,
+    survivable_losses,
+)
+from elastic_daemon.node.kv_pool.sizing import count_dead_ranks
 
 GIB: Final = 2**30
 HOURS_PER_YEAR: Final = 8766.0

@@ -6,8 +6,8 @@ import httpx
 import msgspec
 
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, httpx_verify
+from elastic_daemon.cluster.compatibility import MUST_MATCH, describe, differences
 from elastic_daemon.errors import ConfigError, ElasticError, describe_exception
-from elastic_daemon.multinode.compatibility import MUST_MATCH, describe, differences
 
 
 def run_check_upgrade(url: str) -> int:

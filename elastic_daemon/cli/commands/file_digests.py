@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from elastic_daemon.model_size.file_identity import METADATA_FILES, WEIGHT_FILES, matches_any
+from elastic_daemon.checkpoint.file_identity import METADATA_FILES, WEIGHT_FILES, matches_any
 from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import find_module_file
 
 MAX_HASHED_BYTES = 1 << 20

@@ -13,6 +13,9 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from elastic_daemon.checkpoint.size import ModelSize, read_model_size
+from elastic_daemon.checkpoint.size.estimate import fetch_model_metadata, load_text_config
+from elastic_daemon.checkpoint.size.moe_workspace import DEFAULT_BATCHED_TOKENS, MAX_WORKSPACE_FRACTION, MoeWorkspace
 from elastic_daemon.cli.arguments import DEFAULT_RECOVERY_S
 from elastic_daemon.cli.commands.autoscale_plan import AutoscalePlan, describe_saving, plan_autoscaling
 from elastic_daemon.cli.commands.capacity_plan import (
@@ -29,11 +32,8 @@ from elastic_daemon.cli.commands.capacity_plan import (
     recommend_option,
 )
 from elastic_daemon.cli.console import format_duration, make_console
+from elastic_daemon.controller.placement import PlacementError
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.model_size import ModelSize, read_model_size
-from elastic_daemon.model_size.estimate import fetch_model_metadata, load_text_config
-from elastic_daemon.model_size.moe_workspace import DEFAULT_BATCHED_TOKENS, MAX_WORKSPACE_FRACTION, MoeWorkspace
-from elastic_daemon.placement import PlacementError
 from elastic_daemon.settings.schema import parse_kv_pool_size
 
 MIB: Final = 2**20

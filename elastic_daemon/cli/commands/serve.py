@@ -6,13 +6,13 @@ from collections.abc import Mapping
 
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cli.process_setup import warn_if_loopback_in_container
-from elastic_daemon.master.process import Master, SupervisorResources
-from elastic_daemon.master.shim_link import ShimLink
-from elastic_daemon.multinode.head_hub import NodeListener
-from elastic_daemon.multinode.network import find_interface
-from elastic_daemon.multinode.tls import load_server_context
-from elastic_daemon.on_ray.sidecar import make_ray_sidecar
-from elastic_daemon.process.runtime_dir import RuntimeDir
+from elastic_daemon.cluster.hub import NodeListener
+from elastic_daemon.cluster.ray.sidecar import make_ray_sidecar
+from elastic_daemon.cluster.tls import load_server_context
+from elastic_daemon.head.master.process import Master, SupervisorResources
+from elastic_daemon.head.master.shim_link import ShimLink
+from elastic_daemon.node.network import find_interface
+from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.settings.model_location import check_model_location
 from elastic_daemon.settings.schema import Device, Settings
 from watchdog.system.stop_signals import defer_stop_signal

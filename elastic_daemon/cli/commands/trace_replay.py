@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from elastic_daemon.controller.autoscale_policy import SATURATION, AutoscalePolicy
+from elastic_daemon.controller.scaling.autoscale_policy import SATURATION, AutoscalePolicy
 
 MINUTES_PER_DAY: Final = 1440
 

@@ -65,7 +65,6 @@ from elastic_daemon.controller.protocol.events import (
     NodeLeaving,
     NodeReplacement,
     OperatorEvent,
-    RankAction,
     RankBusy,
     RankChecked,
     RankCommand,
@@ -76,6 +75,7 @@ from elastic_daemon.controller.protocol.events import (
     RankFault,
     RankFenced,
     RankLoaded,
+    RankOperation,
     RankQuiesced,
     RankReading,
     RankReady,
@@ -106,29 +106,15 @@ from elastic_daemon.controller.protocol.reports import (
     RequestCounts,
 )
 
-# Names from version 0.1.0.
-Bequeath = SaveSnapshot
-Column = ExpertMap
-ColumnChanged = ExpertMapChanged
-Legacy = ControllerSnapshot
-LegacyRank = RankSnapshot
-RankDeed = RankAction
-RankOrder = RankCommand
-ScaleOrder = ScaleCommand
-Snapshot = MembershipSnapshot
-
 __all__ = [
     "Action",
     "AutomationSwitched",
     "AutoscaleReport",
     "AutoscaleSnapshot",
     "AutoscaleSwitched",
-    "Bequeath",
     "CheckFinished",
     "CheckIntegrity",
     "CheckRequested",
-    "Column",
-    "ColumnChanged",
     "ControllerSnapshot",
     "CopiesDropped",
     "CopiesListed",
@@ -156,8 +142,6 @@ __all__ = [
     "KvTransferred",
     "Layout",
     "LeaveRefused",
-    "Legacy",
-    "LegacyRank",
     "LoadCounted",
     "LoadSampled",
     "MembershipSnapshot",
@@ -171,12 +155,10 @@ __all__ = [
     "PlanSpread",
     "Publish",
     "Quiesce",
-    "RankAction",
     "RankBusy",
     "RankChecked",
     "RankCommand",
     "RankCorrupted",
-    "RankDeed",
     "RankEvent",
     "RankExited",
     "RankFailed",
@@ -184,7 +166,7 @@ __all__ = [
     "RankFenced",
     "RankHealth",
     "RankLoaded",
-    "RankOrder",
+    "RankOperation",
     "RankQuiesced",
     "RankReading",
     "RankReady",
@@ -205,8 +187,6 @@ __all__ = [
     "RuntimeDirLost",
     "SaveSnapshot",
     "ScaleCommand",
-    "ScaleOrder",
-    "Snapshot",
     "SpreadPlanned",
     "Stalled",
     "Standstill",

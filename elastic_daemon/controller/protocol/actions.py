@@ -1,4 +1,4 @@
-"""Actions: the controller's output, which the supervisor executes. Those with a `wire_tag` go to a rank unchanged."""
+"""Actions: the controller's output, which the supervisor executes. Some go to a rank unchanged."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from elastic_daemon.controller.membership import Status
+from elastic_daemon.controller.placement import Placement, SlotLoad
 from elastic_daemon.controller.protocol.base import ControllerSnapshot, Identity, StepSpans, Tokens
 from elastic_daemon.controller.protocol.reports import OperationReport, RecoveryReport
-from elastic_daemon.placement import Placement, SlotLoad
 
 
 @dataclass(frozen=True)
 class SaveSnapshot:
     """Save the snapshot for the next supervisor. This action precedes all that depend on it."""
 
-    legacy: ControllerSnapshot
+    snapshot: ControllerSnapshot
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class KillRank:
     rank: int
     incarnation: int
     reason: str
-    doubtful: bool = True  # dump its stack traces first
+    dump_stacks: bool = True
     corrupted: bool = False  # its GPU is at fault, so none of its requests is a suspect
 
 
@@ -50,7 +50,6 @@ class KillRank:
 class Fence:
     """Abort all work from epochs before `epoch`, and park."""
 
-    wire_tag = "Fence"
     rank: int
     epoch: int
 
@@ -65,7 +64,6 @@ class Regroup:
     Requests that are admitted after a span of `doubted_steps` get no KV block from it.
     """
 
-    wire_tag = "Regroup"
     rank: int
     epoch: int
     members: tuple[int, ...]
@@ -81,7 +79,6 @@ class Regroup:
 class Quiesce:
     """Stop after the same step as the other members, and wait for the fence."""
 
-    wire_tag = "Quiesce"
     rank: int
     epoch: int
 
@@ -90,7 +87,6 @@ class Quiesce:
 class Resume:
     """Continue stepping: all members have regrouped."""
 
-    wire_tag = "Resume"
     rank: int
     epoch: int
 
@@ -102,7 +98,6 @@ class Respread:
     `serial` identifies the move. `balancing` is true if its only purpose is load balancing.
     """
 
-    wire_tag = "Respread"
     rank: int
     epoch: int
     serial: int
@@ -114,7 +109,6 @@ class Respread:
 class StoreExperts:
     """Copy `experts`, given as (layer, slot, expert), to host memory while serving."""
 
-    wire_tag = "StoreExperts"
     rank: int
     epoch: int
     experts: tuple[tuple[int, int, int], ...]
@@ -124,7 +118,6 @@ class StoreExperts:
 class CheckIntegrity:
     """Run a whole integrity check now, between steps. `RankChecked` has the same `serial`. A fence cancels it."""
 
-    wire_tag = "CheckIntegrity"
     rank: int
     epoch: int
     serial: int
@@ -134,7 +127,6 @@ class CheckIntegrity:
 class CheckFinished:
     """Answers `CheckRequested` up to `serial`: a check of all members that started later found no corruption."""
 
-    wire_tag = "CheckFinished"
     serial: int
 
 

@@ -1,4 +1,4 @@
-"""Events: the controller's input. Those with a `wire_tag` come from a rank or the front end unchanged.
+"""Events: the controller's input. Many come from a rank or the front end unchanged.
 
 Rank events carry an incarnation, and an epoch where one applies, so that the controller can discard stale ones.
 """
@@ -9,15 +9,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from elastic_daemon.controller.placement import Placement
 from elastic_daemon.controller.protocol.base import ExpertMap, Identity, Layout, Tokens
-from elastic_daemon.placement import Placement
 
 
 @dataclass(frozen=True)
 class RankReading:
     """The rank has made progress reading weights or compiling, at startup or in a regroup. Sent at most every 5 s."""
 
-    wire_tag = "RankReading"
     rank: int
     incarnation: int
 
@@ -26,7 +25,6 @@ class RankReading:
 class RankLoaded:
     """The rank has read its weights and is preparing its device, so storage cannot explain a later hang."""
 
-    wire_tag = "RankLoaded"
     rank: int
     incarnation: int
 
@@ -40,7 +38,6 @@ class RankReady:
     `integrity_error` is why its integrity checks failed their self-test; it then never sends `RankChecked`.
     """
 
-    wire_tag = "RankReady"
     rank: int
     incarnation: int
     layers: int
@@ -96,7 +93,6 @@ class RankFailed:
     so that every rank will fail in the same way. `shard` is the TP shard that had the error.
     """
 
-    wire_tag = "RankFailed"
     rank: int
     incarnation: int
     error: str
@@ -109,7 +105,6 @@ class RankFailed:
 class RankFault:
     """A collective failed with `error`, and the rank has parked. It knows of no process exit."""
 
-    wire_tag = "RankFault"
     rank: int
     incarnation: int
     epoch: int
@@ -120,7 +115,6 @@ class RankFault:
 class RankQuiesced:
     """All members have finished the epoch's last step, so a fence aborts no work."""
 
-    wire_tag = "RankQuiesced"
     rank: int
     incarnation: int
     epoch: int
@@ -130,7 +124,6 @@ class RankQuiesced:
 class RankBusy:
     """The rank may need up to `seconds` to respond to the fence, because of a long prompt, compilation or loading."""
 
-    wire_tag = "RankBusy"
     rank: int
     incarnation: int
     epoch: int
@@ -141,7 +134,6 @@ class RankBusy:
 class RankFenced:
     """The rank has left its collectives and is parked until `Regroup`. `column` is its actual local expert map."""
 
-    wire_tag = "RankFenced"
     rank: int
     incarnation: int
     epoch: int
@@ -156,7 +148,6 @@ class RankRegrouped:
     `unusable` lists the (layer, expert) host copies that were missing or corrupt, and were read from the checkpoint.
     """
 
-    wire_tag = "RankRegrouped"
     rank: int
     incarnation: int
     epoch: int
@@ -169,7 +160,6 @@ class RankRegrouped:
 class RegroupFailed:
     """The rank could not connect to all members, because of `error`."""
 
-    wire_tag = "RegroupFailed"
     rank: int
     incarnation: int
     epoch: int
@@ -183,7 +173,6 @@ class RankRespread:
     It received `bytes`, which delayed its steps by `seconds`.
     """
 
-    wire_tag = "RankRespread"
     rank: int
     incarnation: int
     epoch: int
@@ -200,7 +189,6 @@ class RankStored:
     That took `seconds`, for `bytes`. One `StoreExperts` may get several responses.
     """
 
-    wire_tag = "RankStored"
     rank: int
     incarnation: int
     epoch: int
@@ -217,7 +205,6 @@ class LoadCounted:
     busiest rank exceeds the mean), or is None if the ranks rebalance by themselves.
     """
 
-    wire_tag = "LoadCounted"
     rank: int
     incarnation: int
     epoch: int
@@ -229,7 +216,6 @@ class LoadCounted:
 class ExpertMapChanged:
     """Load balancing has moved experts within a step, and `column` is the rank's new local expert map."""
 
-    wire_tag = "ExpertMapChanged"
     rank: int
     incarnation: int
     epoch: int
@@ -246,7 +232,6 @@ class RankChecked:
     began after all steps with a number below `step`.
     """
 
-    wire_tag = "RankChecked"
     rank: int
     incarnation: int
     epoch: int
@@ -267,7 +252,6 @@ class RankCorrupted:
     all of these were last seen intact.
     """
 
-    wire_tag = "RankCorrupted"
     rank: int
     incarnation: int
     epoch: int
@@ -282,8 +266,6 @@ class RankCorrupted:
 @dataclass(frozen=True)
 class FrontendReady:
     """The front end accepts connections."""
-
-    wire_tag = "FrontendReady"
 
 
 @dataclass(frozen=True)
@@ -301,7 +283,6 @@ class FrontendSynced:
     `restarted` had none. `lost` counts failed requests since the last sync, and `delivered` all tokens since its start.
     """
 
-    wire_tag = "FrontendSynced"
     epoch: int
     kept: int
     replayed: int
@@ -314,7 +295,6 @@ class FrontendSynced:
 class FrontendMoved:
     """The `draining` incarnations have no requests left, and will get no more."""
 
-    wire_tag = "FrontendMoved"
     epoch: int
     draining: tuple[int, ...]
 
@@ -326,7 +306,6 @@ class CheckRequested:
     `serial` counts up. The message is repeated for each new epoch or supervisor until `CheckFinished` answers it.
     """
 
-    wire_tag = "CheckRequested"
     serial: int
 
 
@@ -340,7 +319,6 @@ class LoadSampled:
     step's token budget that prompts fill. `ttft_s` and `itl_s` are recent latencies, or null.
     """
 
-    wire_tag = "LoadSampled"
     ranks: int
     batch_slots: int
     requests: int = 0
@@ -430,7 +408,6 @@ class CopiesDropped:
     """A node's host copies of `experts`, given as (layer, expert), are gone. They had `bytes`, and were evicted if
     `low_memory` is set. The supervisor fills in `node`, which is empty for the head node."""
 
-    wire_tag = "CopiesDropped"
     experts: tuple[tuple[int, int], ...]
     bytes: int
     node: str = ""
@@ -442,7 +419,6 @@ class CopiesListed:
     """A node has host copies of exactly these `experts`, given as (layer, expert). Its agent sends this to each
     supervisor, which fills in `node`. A lost node has none."""
 
-    wire_tag = "CopiesListed"
     experts: tuple[tuple[int, int], ...]
     node: str = ""
 
@@ -465,7 +441,7 @@ class ScaleCommand:
     patient: bool = False  # keep doubling the timeout while new ranks make progress
 
 
-class RankAction(StrEnum):
+class RankOperation(StrEnum):
     """The operations on a single rank."""
 
     DRAIN = "drain"  # move its requests and experts away, then remove it
@@ -477,7 +453,7 @@ class RankAction(StrEnum):
 class RankCommand:
     operation: str
     rank: int
-    deed: RankAction
+    kind: RankOperation
     timeout_s: float
 
 

@@ -24,7 +24,7 @@ from elastic_daemon.frontend.api_servers.messages import (
     read_packet,
 )
 from elastic_daemon.frontend.api_servers.zygote import ApiServerSockets
-from elastic_daemon.process.event_loop_liveness import HANG_TIMEOUT_S, HangDetector
+from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S, HangDetector
 from elastic_daemon.telemetry.exposition import MetricFamily, SampleNameCache
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
 

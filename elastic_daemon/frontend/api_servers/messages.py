@@ -34,7 +34,6 @@ class PacketType(IntEnum):
 class ApiServerReady:
     """The API server with this `pid` accepts connections."""
 
-    wire_tag = "ApiServerReady"
     pid: int
 
 
@@ -47,7 +46,6 @@ class ApiServerStatus:
     after a `DrainApiServer`.
     """
 
-    wire_tag = "ApiServerStatus"
     connections: int
     connections_received: int
     held: int
@@ -60,7 +58,6 @@ class ApiServerStatus:
 class AbortRequests:
     """No client waits for `request_ids` any more."""
 
-    wire_tag = "AbortRequests"
     request_ids: tuple[str, ...]
 
 
@@ -68,7 +65,6 @@ class AbortRequests:
 class FailRequestsReply:
     """The `FailRequests` with this `call_id` has failed `count` requests."""
 
-    wire_tag = "FailRequestsReply"
     call_id: int
     count: int
 
@@ -77,7 +73,6 @@ class FailRequestsReply:
 class SyncReply:
     """All messages before the `Sync` with this `call_id` have been handled."""
 
-    wire_tag = "SyncReply"
     call_id: int
 
 
@@ -85,7 +80,6 @@ class SyncReply:
 class GetAllMetrics:
     """Requests the aggregated metrics of all API servers. Answered by `MetricsReply`."""
 
-    wire_tag = "GetAllMetrics"
     call_id: int
 
 
@@ -93,7 +87,6 @@ class GetAllMetrics:
 class MetricsReply:
     """One API server's metrics, or the aggregate of all."""
 
-    wire_tag = "MetricsReply"
     call_id: int
     families: tuple[MetricFamily, ...]
 
@@ -102,7 +95,6 @@ class MetricsReply:
 class FailRequests:
     """Fail `request_ids`, or all requests if None. Answered by `FailRequestsReply` unless `call_id` is 0."""
 
-    wire_tag = "FailRequests"
     call_id: int
     request_ids: tuple[str, ...] | None
     reason: str
@@ -113,7 +105,6 @@ class FailRequests:
 class Sync:
     """A barrier, answered by `SyncReply`."""
 
-    wire_tag = "Sync"
     call_id: int
 
 
@@ -121,7 +112,6 @@ class Sync:
 class GetLocalMetrics:
     """Requests one API server's metrics. Answered by `MetricsReply`."""
 
-    wire_tag = "GetLocalMetrics"
     call_id: int
 
 
@@ -129,14 +119,11 @@ class GetLocalMetrics:
 class SupervisorLost:
     """The supervisor is gone. The next `Membership` means that another one has taken over."""
 
-    wire_tag = "SupervisorLost"
-
 
 @dataclass(frozen=True)
 class DrainApiServer:
     """Refuse new generation with `reason`, and keep serving all other routes."""
 
-    wire_tag = "DrainApiServer"
     reason: str
 
 
@@ -144,7 +131,6 @@ class DrainApiServer:
 class StopApiServer:
     """Stop accepting requests, and cut off those still running after `timeout_s`, unless it is None."""
 
-    wire_tag = "StopApiServer"
     timeout_s: float | None
 
 

@@ -51,8 +51,8 @@ from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.http_server import DRAIN_POLL_INTERVAL_S, AdmissionStats
 from elastic_daemon.frontend.load_metrics import add_held_requests, set_cache_info, set_lora_info
 from elastic_daemon.frontend.requests.availability import NotServedError, describe_send_failure
-from elastic_daemon.process.event_loop_liveness import HANG_POLL_INTERVAL_S, HANG_TIMEOUT_S
-from elastic_daemon.process.startup import STACK_DUMP_DELAY_S
+from elastic_daemon.node.processes.event_loop_liveness import HANG_POLL_INTERVAL_S, HANG_TIMEOUT_S
+from elastic_daemon.node.processes.startup import STACK_DUMP_DELAY_S
 from elastic_daemon.telemetry.exposition import MetricFamily, merge_families
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM

@@ -40,7 +40,7 @@ from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.requests.admission import SharedRequestCounts
 from elastic_daemon.frontend.sandbox.offload import start_sandboxes
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
-from elastic_daemon.process.startup import enable_stack_dumps
+from elastic_daemon.node.processes.startup import enable_stack_dumps
 from elastic_daemon.telemetry.exposition import MetricFamily, SampleNameCache, format_families
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.config.build import Deployment

@@ -17,7 +17,7 @@ import structlog
 
 from elastic_daemon.errors import StartError
 from elastic_daemon.frontend.requests.admission import SharedRequestCounts
-from elastic_daemon.process.exit_status import Reaper
+from elastic_daemon.node.processes.exit_status import Reaper
 
 log = structlog.get_logger(__name__)
 

@@ -39,7 +39,7 @@ from elastic_daemon.frontend.requests.rebalance import (
 from elastic_daemon.frontend.requests.recent_responses import RecentResponses
 from elastic_daemon.frontend.requests.routing import RankCapacity
 from elastic_daemon.frontend.requests.validation import wrap_seed
-from elastic_daemon.kv_pool.limits import MIN_TOKENS
+from elastic_daemon.node.kv_pool.limits import MIN_TOKENS
 from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, NON_FINITE, RANK_LOST, REBALANCED
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.kv_transfer.connectors import safe_lease_s, uses_remote_kv

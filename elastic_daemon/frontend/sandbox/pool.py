@@ -21,7 +21,7 @@ from elastic_daemon.frontend.sandbox.process import (
     WALL_TIME_SIGNAL,
 )
 from elastic_daemon.frontend.sandbox.zygote import WAIT_STATUS
-from elastic_daemon.process.exit_status import describe_wait_status
+from elastic_daemon.node.processes.exit_status import describe_wait_status
 
 log = structlog.get_logger(__name__)
 

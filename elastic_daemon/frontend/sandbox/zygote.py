@@ -21,7 +21,7 @@ from typing import Any
 import structlog
 
 from elastic_daemon.frontend.sandbox.process import serve_jobs
-from elastic_daemon.process.startup import set_process_title
+from elastic_daemon.node.processes.startup import set_process_title
 from watchdog.system.linux import die_with_parent, pidfd_open
 
 log = structlog.get_logger(__name__)

@@ -24,8 +24,8 @@ from typing import cast
 from torch.distributed import DistStoreError, Store
 
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.multinode.handshakes import HandshakeListener
-from elastic_daemon.multinode.network import get_interface_address
+from elastic_daemon.node.handshakes import HandshakeListener
+from elastic_daemon.node.network import get_interface_address
 
 CONNECT_TIMEOUT_S = 2.5  # Linux retransmits a SYN after 1 s, and since 6.5 also after 2 s
 RENDEZVOUS_TIMEOUT_S = 600.0  # members may load experts first; a fence reports a dead one much earlier

@@ -31,8 +31,8 @@ from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
-from elastic_daemon.multinode.network import RdmaPortMonitor
-from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.node.network import RdmaPortMonitor
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import HostProcessGroup, find_peer_lost
 from elastic_daemon.rank.distributed.store_client import StoreClient
 from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks, open_host_copies

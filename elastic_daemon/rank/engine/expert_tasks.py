@@ -9,8 +9,8 @@ from pathlib import Path
 import structlog
 from torch.distributed import ProcessGroup
 
-from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.node.expert_copies.files import HostCopies
 from elastic_daemon.rank.experts.host_copies import HostCopyWriter
 from elastic_daemon.rank.experts.respread import DPSyncResult, Respreader, RespreadPlan, start_stopwatch, sync_dp_state
 from elastic_daemon.rank.heartbeat.reporter import StepTracker

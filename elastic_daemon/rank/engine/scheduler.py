@@ -30,7 +30,7 @@ from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon import patches
-from elastic_daemon.controller.doubted_steps import first_step
+from elastic_daemon.controller.integrity.doubted_steps import first_step
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.controller.protocol import StepSpans
 from elastic_daemon.patches.scheduler import blocking_adapter, during_construction, guard_allocation

@@ -18,9 +18,9 @@ from safetensors import SafetensorError, safe_open
 from vllm.config import ModelConfig
 from vllm.config.load import LoadConfig
 
-from elastic_daemon.checkpoint.host_copy_files import as_bytes
+from elastic_daemon.checkpoint.safetensors_io import Extent, read_safetensors_header, require_readable
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.model_size.safetensors_io import Extent, read_safetensors_header, require_readable
+from elastic_daemon.node.expert_copies.files import as_bytes
 from elastic_daemon.vllm_compat.checkpoint.completeness import find_weights
 from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
 from elastic_daemon.vllm_compat.rank_plan import verify_checkpoint_file

@@ -18,16 +18,16 @@ from itertools import chain, tee
 import structlog
 import torch
 
-from elastic_daemon.checkpoint.host_copy_files import (
+from elastic_daemon.checkpoint.safetensors_io import Extent, read_ahead, uncached_extents
+from elastic_daemon.controller.placement import IntArray
+from elastic_daemon.errors import HostCopyUnusable
+from elastic_daemon.node.expert_copies.files import (
     DIGEST_MISMATCH,
     HostCopies,
     expert_checksums,
     hash_checksums,
     unpack_weights,
 )
-from elastic_daemon.errors import HostCopyUnusable
-from elastic_daemon.model_size.safetensors_io import Extent, read_ahead, uncached_extents
-from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts.checkpoint import RawExpert
 from elastic_daemon.rank.experts.load_plans import (
     PermutationLoadPlan,

@@ -24,11 +24,11 @@ from vllm.distributed.parallel_state import get_dp_group, get_ep_group, get_eplb
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 from vllm.utils.gpu_sync_debug import gpu_sync_allowed
 
+from elastic_daemon.controller.placement import IntArray, Load, rebalance
+from elastic_daemon.controller.placement.balance import REBALANCE_TOKENS, LoadAccumulator
+from elastic_daemon.controller.placement.replica_choice import ReplicaRoutes, choose_replicas, reroute
+from elastic_daemon.controller.placement.transfers import plan_transfers, take_concurrent_layers
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.placement import IntArray, Load, rebalance
-from elastic_daemon.placement.balance import REBALANCE_TOKENS, LoadAccumulator
-from elastic_daemon.placement.replica_choice import ReplicaRoutes, choose_replicas, reroute
-from elastic_daemon.placement.transfers import plan_transfers, take_concurrent_layers
 from elastic_daemon.rank.distributed.epoch_groups import PlaceholderProcessGroup, byte_view
 from elastic_daemon.rank.distributed.expert_transfer import ExpertTransfer, ReceivedWeights, total_bytes
 from elastic_daemon.rank.experts.respread import MoveResult

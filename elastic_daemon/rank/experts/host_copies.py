@@ -20,9 +20,9 @@ from typing import Any
 import structlog
 import torch
 
-from elastic_daemon.checkpoint.host_copy_files import HostCopies, Weights
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed
+from elastic_daemon.node.expert_copies.files import HostCopies, Weights
 from elastic_daemon.rank.experts.respread import gb_per_s
 from elastic_daemon.rank.experts.slots import ExpertSlots
 from elastic_daemon.vllm_compat.devices import is_accelerator

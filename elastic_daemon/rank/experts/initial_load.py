@@ -20,9 +20,9 @@ from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 from vllm.model_executor.model_loader.utils import get_draft_load_config
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 
+from elastic_daemon.controller.placement import IntArray, Placement, initial
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.patches import batch_invariance, moe
-from elastic_daemon.placement import IntArray, Placement, initial
 from elastic_daemon.rank.experts.checkpoint import (
     CheckpointExpertReader,
     ExpertTensorIndex,

@@ -25,7 +25,7 @@ from vllm.model_executor.layers.fused_moe.experts.trtllm_fp8_moe import TrtLlmFp
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon import patches
-from elastic_daemon.placement import minimum_ranks
+from elastic_daemon.controller.placement import minimum_ranks
 from elastic_daemon.rank.distributed.epoch_groups import NO_EXPERT
 from elastic_daemon.vllm_compat.overrides import override_attrs
 

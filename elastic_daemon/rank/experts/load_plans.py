@@ -24,7 +24,7 @@ import torch
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon.checkpoint.checksums import WORD_BYTES
-from elastic_daemon.checkpoint.host_copy_files import Weights, as_bytes
+from elastic_daemon.node.expert_copies.files import Weights, as_bytes
 from elastic_daemon.rank.experts.checkpoint import RawExpert, TensorRole
 from elastic_daemon.rank.experts.loader_hooks import observe_loader, redirect_expert_loads
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment

@@ -18,7 +18,7 @@ import torch
 from torch.distributed import ProcessGroup, ReduceOp
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.placement import IntArray
+from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.vllm_compat.devices import is_accelerator
 from elastic_daemon.wire.rank_messages import FromRank, to_expert_map
 

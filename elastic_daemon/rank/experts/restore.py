@@ -10,10 +10,10 @@ from functools import partial
 import structlog
 import torch
 
-from elastic_daemon.checkpoint.host_copy_files import HostCopies, Weights
+from elastic_daemon.controller.placement import SlotLoad, Source
 from elastic_daemon.controller.policy import CHECKPOINT_OUTAGE_TIMEOUT_S
 from elastic_daemon.errors import HostCopyUnusable
-from elastic_daemon.placement import SlotLoad, Source
+from elastic_daemon.node.expert_copies.files import HostCopies, Weights
 from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.respread import gb_per_s
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment

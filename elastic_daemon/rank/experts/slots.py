@@ -22,11 +22,11 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.utils.torch_utils import set_default_torch_dtype
 
-from elastic_daemon.checkpoint.host_copy_files import Weights, as_bytes
+from elastic_daemon.checkpoint.safetensors_io import Extent, read_ahead, read_into_cache, uncached_extents
+from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.model_size.safetensors_io import Extent, read_ahead, read_into_cache, uncached_extents
-from elastic_daemon.placement import IntArray
+from elastic_daemon.node.expert_copies.files import Weights, as_bytes
 from elastic_daemon.rank.distributed.interruptible import run_in_thread
 from elastic_daemon.rank.experts.checkpoint import (
     CheckpointExpertReader,

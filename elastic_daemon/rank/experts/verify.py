@@ -23,8 +23,8 @@ from vllm.config import VllmConfig, set_current_vllm_config
 from vllm.forward_context import set_forward_context
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
+from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts.kernel_view import ExpertIdRange, KernelIdMapper
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 from elastic_daemon.vllm_compat.transient_errors import is_transient

@@ -18,7 +18,7 @@ import structlog
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.process.startup import enable_stack_dumps
+from elastic_daemon.node.processes.startup import enable_stack_dumps
 from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage
 from watchdog.heartbeat.layout import Phase
 

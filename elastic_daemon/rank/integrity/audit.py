@@ -20,7 +20,7 @@ from vllm.forward_context import set_forward_context
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.v1.worker import workspace
 
-from elastic_daemon.controller.audit_vote import audits_agree
+from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.patches.exact_sums import partial_sums
 from elastic_daemon.rank.errors import is_device_fault, summarize_error
 from elastic_daemon.rank.experts.kernel_view import TRTLLM_FP8_MULTIPLE

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 
 from elastic_daemon.checkpoint.checksums import WORD_BYTES, as_words, checksum, checksum_words, get_row_bytes
-from elastic_daemon.checkpoint.host_copy_files import Weights, as_bytes
+from elastic_daemon.node.expert_copies.files import Weights, as_bytes
 
 CPU_PIECE_BYTES = 2 << 20
 GPU_PIECE_BYTES = 128 << 20  # takes a GPU longer to read than the host needs to launch the kernels

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import torch
 
-from elastic_daemon.controller.audit_vote import audits_agree
+from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.errors import StartError
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.weights import ScanProgress, WeightChecker

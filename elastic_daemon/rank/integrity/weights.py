@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import torch
 
-from elastic_daemon.checkpoint.host_copy_files import Weights
 from elastic_daemon.errors import WeightsChanged
+from elastic_daemon.node.expert_copies.files import Weights
 from elastic_daemon.rank.integrity.pending_copy import PendingCopy
 from elastic_daemon.rank.integrity.references import BlankReferences, Piece, SlotReferences, is_blank
 

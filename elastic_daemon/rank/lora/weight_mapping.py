@@ -17,8 +17,8 @@ from vllm.model_executor.layers.linear import LinearBase
 from vllm.model_executor.layers.vocab_parallel_embedding import VocabParallelEmbedding
 
 from elastic_daemon import patches
-from elastic_daemon.checkpoint.host_copy_files import as_bytes
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.node.expert_copies.files import as_bytes
 
 QKV_SHARD_INDEX = {"q": 0, "k": 1, "v": 2}  # other packed layers use integer shard ids
 

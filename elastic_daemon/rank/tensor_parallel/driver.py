@@ -16,10 +16,10 @@ from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.v1.core.sched.output import GrammarOutput
 from vllm.v1.outputs import ModelRunnerOutput
 
-from elastic_daemon.checkpoint.host_copy_files import HostCopies
+from elastic_daemon.controller.placement import IntArray, Load, Placement, SlotLoad
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError, PeerLost
-from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad
+from elastic_daemon.node.expert_copies.files import HostCopies
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.respread import ExpertMover, MoveResult

@@ -27,8 +27,8 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from elastic_daemon.controller.protocol import RankStored
 from elastic_daemon.errors import ConfigError, ControlClosed, PeerLost
-from elastic_daemon.process.exit_detection import watch_lifeline
-from elastic_daemon.process.exit_status import EXTERNAL_EXIT_REASONS, PROBE_TIMEOUT_REASON, read_exit_reason
+from elastic_daemon.node.processes.exit_detection import watch_lifeline
+from elastic_daemon.node.processes.exit_status import EXTERNAL_EXIT_REASONS, PROBE_TIMEOUT_REASON, read_exit_reason
 from elastic_daemon.rank.errors import RankFailure
 from elastic_daemon.rank.heartbeat.reporter import get_with_heartbeat
 from elastic_daemon.rank.integrity.shard import ShardChecked, ShardMismatch, ShardReport

@@ -23,13 +23,13 @@ from vllm.config import VllmConfig
 from vllm.envs import enable_envs_cache
 from vllm.v1.outputs import ModelRunnerOutput
 
-from elastic_daemon.checkpoint.host_copy_files import HostCopies
+from elastic_daemon.controller.placement import Load, Placement, SlotLoad
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.controller.protocol import Identity
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost, WeightsChanged
-from elastic_daemon.placement import Load, Placement, SlotLoad
-from elastic_daemon.process.fence_word import FenceWord
-from elastic_daemon.process.startup import enable_stack_dumps
+from elastic_daemon.node.expert_copies.files import HostCopies
+from elastic_daemon.node.processes.startup import enable_stack_dumps
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank import process
 from elastic_daemon.rank.device_probe import kill_on_timeout, probe_device
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections

@@ -26,9 +26,9 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 from vllm.utils.torch_utils import set_random_seed
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
-from elastic_daemon.checkpoint.host_copy_files import HostCopies
+from elastic_daemon.controller.placement import EMPTY, IntArray, Load, Placement, SlotLoad, initial
 from elastic_daemon.controller.protocol import Layout
-from elastic_daemon.placement import EMPTY, IntArray, Load, Placement, SlotLoad, initial
+from elastic_daemon.node.expert_copies.files import HostCopies
 from elastic_daemon.rank.cuda_graphs.static_outputs import StaticMoEOutputs
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections, EpochGroups
 from elastic_daemon.rank.distributed.tp_groups import TPEpochGroups, TPShard

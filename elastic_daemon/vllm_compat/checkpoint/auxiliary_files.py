@@ -19,8 +19,8 @@ from typing import TypeVar
 import structlog
 from tenacity import BaseRetrying, RetryCallState, Retrying, retry_if_exception, wait_exponential
 
+from elastic_daemon.checkpoint.file_identity import METADATA_FILES
 from elastic_daemon.errors import ElasticError, StartError
-from elastic_daemon.model_size.file_identity import METADATA_FILES
 from elastic_daemon.vllm_compat.checkpoint.identity import identify_checkpoint
 
 log = structlog.get_logger(__name__)

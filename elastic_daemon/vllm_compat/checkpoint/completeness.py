@@ -11,9 +11,9 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from elastic_daemon.checkpoint.file_identity import MAX_LISTED_FILES
+from elastic_daemon.checkpoint.safetensors_io import MAX_HEADER_BYTES, read_safetensors_header
 from elastic_daemon.errors import ConfigError, StartError
-from elastic_daemon.model_size.file_identity import MAX_LISTED_FILES
-from elastic_daemon.model_size.safetensors_io import MAX_HEADER_BYTES, read_safetensors_header
 
 LFS_POINTER_PREFIX: Final = b"version https://git-lfs"
 

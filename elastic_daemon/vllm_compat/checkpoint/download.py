@@ -32,9 +32,9 @@ from vllm.transformers_utils import repo_utils
 from vllm.transformers_utils.repo_utils import get_non_weight_snapshot_path, list_filtered_repo_files
 
 from elastic_daemon import patches
+from elastic_daemon.checkpoint.file_identity import WEIGHT_FILES
+from elastic_daemon.checkpoint.size.estimate import indexed_bytes, indexed_files
 from elastic_daemon.errors import ConfigError, StartError
-from elastic_daemon.model_size.estimate import indexed_bytes, indexed_files
-from elastic_daemon.model_size.file_identity import WEIGHT_FILES
 from elastic_daemon.vllm_compat.checkpoint.completeness import (
     SAFETENSORS_LOAD_FORMATS,
     check_checkpoint_complete,

@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from elastic_daemon.errors import StartError
-from elastic_daemon.model_size.file_identity import (
+from elastic_daemon.checkpoint.file_identity import (
     METADATA_FILES,
     WEIGHT_FILES,
     FileIdentities,
@@ -26,7 +25,8 @@ from elastic_daemon.model_size.file_identity import (
     identify_files,
     matches_any,
 )
-from elastic_daemon.model_size.safetensors_io import Extent, read_ahead, read_safetensors_header
+from elastic_daemon.checkpoint.safetensors_io import Extent, read_ahead, read_safetensors_header
+from elastic_daemon.errors import StartError
 
 SAMPLE_BYTES: Final = 4096
 

@@ -26,9 +26,9 @@ from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from elastic_daemon import patches
+from elastic_daemon.checkpoint.size.tp_sizes import valid_tp_sizes
+from elastic_daemon.controller.placement import PlacementError, evenly_shared, slots_per_rank
 from elastic_daemon.errors import ConfigError, StartError
-from elastic_daemon.model_size.tp_sizes import valid_tp_sizes
-from elastic_daemon.placement import PlacementError, evenly_shared, slots_per_rank
 from elastic_daemon.settings.early_flags import expand_config_flag
 from elastic_daemon.settings.model_location import check_model_location
 from elastic_daemon.settings.resolve import to_flag

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
-from elastic_daemon.model_size import ModelSize, read_model_size
-from elastic_daemon.model_size.estimate import load_text_config
-from elastic_daemon.model_size.moe_workspace import MAX_WORKSPACE_FRACTION, MoeWorkspace
-from elastic_daemon.placement import evenly_shared, slots_per_rank
+from elastic_daemon.checkpoint.size import ModelSize, read_model_size
+from elastic_daemon.checkpoint.size.estimate import load_text_config
+from elastic_daemon.checkpoint.size.moe_workspace import MAX_WORKSPACE_FRACTION, MoeWorkspace
+from elastic_daemon.controller.placement import evenly_shared, slots_per_rank
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

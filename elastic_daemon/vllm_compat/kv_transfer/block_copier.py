@@ -12,7 +12,7 @@ import torch
 from vllm.utils.gpu_sync_debug import gpu_sync_allowed
 from vllm.v1.kv_offload.base import CanonicalKVCaches
 
-from elastic_daemon.kv_pool.segment import Bytes
+from elastic_daemon.node.kv_pool.segment import Bytes
 from elastic_daemon.vllm_compat.devices import is_accelerator
 
 STAGING_BYTES: Final = 32 << 20

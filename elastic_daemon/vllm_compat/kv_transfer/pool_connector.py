@@ -21,8 +21,8 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
-from elastic_daemon.kv_pool.directory import affordable_bytes, segment_path
-from elastic_daemon.kv_pool.limits import MIN_TOKENS
+from elastic_daemon.node.kv_pool.directory import affordable_bytes, segment_path
+from elastic_daemon.node.kv_pool.limits import MIN_TOKENS
 from elastic_daemon.vllm_compat.kv_transfer.offloading import ElasticOffloadingConnector
 from elastic_daemon.vllm_compat.kv_transfer.pool_saver import BlockSaver
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import OPTIONS_KEY, BlockCopy, PoolManager, PoolOptions

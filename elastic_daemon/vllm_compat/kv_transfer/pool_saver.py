@@ -13,7 +13,7 @@ from vllm.v1.core.kv_cache_manager import KVCacheManager
 from vllm.v1.kv_offload.base import make_offload_key
 from vllm.v1.request import Request, RequestStatus
 
-from elastic_daemon.kv_pool.pool import Pool
+from elastic_daemon.node.kv_pool.pool import Pool
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import BlockCopy
 from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 

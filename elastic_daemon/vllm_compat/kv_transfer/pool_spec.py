@@ -27,8 +27,8 @@ from vllm.v1.kv_offload.base import (
 from vllm.v1.kv_offload.config import OffloadingConfig
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
-from elastic_daemon.kv_pool.pool import Pool, ShardIO
-from elastic_daemon.kv_pool.segment import Layout, Location
+from elastic_daemon.node.kv_pool.pool import Pool, ShardIO
+from elastic_daemon.node.kv_pool.segment import Layout, Location
 from elastic_daemon.vllm_compat.kv_transfer.block_copier import BlockCopier
 
 OPTIONS_KEY: Final = "kv_pool"

@@ -18,7 +18,7 @@ import pytest
 
 from bench.lib.metrics import parse_samples
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.kv_pool.segment import ENTRY, HEADER, INDEX_OFFSET
+from elastic_daemon.node.kv_pool.segment import ENTRY, HEADER, INDEX_OFFSET
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, bundled_tokenizer, run_streams
 from tests.support.cgroups import temporary_cgroup
 from training.data import solve

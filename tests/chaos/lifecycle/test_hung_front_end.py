@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from elastic_daemon.process.event_loop_liveness import HANG_TIMEOUT_S
+from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S
 from tests.e2e.cluster import Cluster, assert_correct_output
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]

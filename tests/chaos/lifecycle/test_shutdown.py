@@ -18,8 +18,8 @@ import pytest
 
 from bench.lib.ports import find_free_ports
 from bench.lib.process_stats import descendants
+from elastic_daemon.cluster.agent import JOB_STOP_WINDOW_S
 from elastic_daemon.controller.shutdown import REASON_DRAIN_TIMEOUT, REASON_NOT_SERVING
-from elastic_daemon.multinode.agent import JOB_STOP_WINDOW_S
 from tests.e2e.agent import Agent
 from tests.e2e.cluster import PROMPTS, TOKENS, Cluster, assert_same, expected_streams, run_streams
 from tests.e2e.metrics import metric_total

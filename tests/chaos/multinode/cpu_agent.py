@@ -3,7 +3,7 @@
 import runpy
 from dataclasses import replace
 
-from elastic_daemon.multinode.agent import Agent
+from elastic_daemon.cluster.agent import Agent
 from elastic_daemon.settings.schema import Device
 
 if __name__ == "__main__":

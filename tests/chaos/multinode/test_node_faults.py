@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from elastic_daemon.master.process import SUPERVISOR_HANG_TIMEOUT_S
+from elastic_daemon.head.master.process import SUPERVISOR_HANG_TIMEOUT_S
 from tests.chaos.worker_node import WorkerNode, require_namespaces
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
 from tests.support.certificates import make_hosts_key

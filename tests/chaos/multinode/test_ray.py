@@ -31,7 +31,7 @@ pytestmark = [
 
 PORT = 7700
 RAY_PORT = 6399
-MONITOR = "elastic_daemon.on_ray.agent_monitor"
+MONITOR = "elastic_daemon.cluster.ray.agent_monitor"
 JOIN = """
 mkdir /dev/shm/tmp && mount -t tmpfs none "$1" && shift && export TMPDIR=/dev/shm/tmp || exit
 while :; do "$@"; sleep 1; done

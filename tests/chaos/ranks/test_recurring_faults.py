@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.process.startup import NO_CORE_LIMIT
+from elastic_daemon.node.processes.startup import NO_CORE_LIMIT
 from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, assert_same, expected_streams, run_streams
 from tests.support.messages import numbers_in
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from elastic_daemon.process.state_files import BARRED_FILE_NAME, save_state
+from elastic_daemon.node.runtime.state_files import BARRED_FILE_NAME, save_state
 from tests.e2e.cluster import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]

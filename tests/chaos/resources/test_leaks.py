@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.kv_pool.directory import DIRECTORY_PREFIX
+from elastic_daemon.node.kv_pool.directory import DIRECTORY_PREFIX
 from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, run_streams
 from tests.support import proc
 

@@ -10,18 +10,18 @@ import sys
 from types import SimpleNamespace
 from unittest import mock
 
-from elastic_daemon.process.launcher import child_environment
+from elastic_daemon.node.processes.launcher import child_environment
 
 if __name__ == "__main__":
     os.environ.update(child_environment())
-    from elastic_daemon.zygote import import_engine
+    from elastic_daemon.node.zygote.process import import_engine
 
     import_engine()
     from elastic_daemon.frontend.engine.failover_client import ElasticClient
     from elastic_daemon.frontend.http_server import ApiServer
     from elastic_daemon.frontend.middleware.control_proxy import ControlProxy
+    from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
     from elastic_daemon.settings.schema import Settings
-    from elastic_daemon.supervisor.frontend_link import make_frontend_settings
     from elastic_daemon.vllm_compat.config.build import build_deployment
     from elastic_daemon.vllm_compat.grammar_backends import preload_grammar_backends
 

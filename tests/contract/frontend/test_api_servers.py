@@ -26,6 +26,7 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from bench.gpu.formats.generate import tokens_with_logprobs
 from elastic_daemon.api.listeners import bind_listener
+from elastic_daemon.cluster.relay import wait_readable
 from elastic_daemon.frontend.api_servers.messages import (
     TO_API_SERVER,
     ApiServerReady,
@@ -55,9 +56,8 @@ from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.process import Frontend
 from elastic_daemon.frontend.requests.admission import MIN_RATE_SAMPLES, MIN_RATE_WINDOW_S, SharedRequestCounts
 from elastic_daemon.frontend.requests.availability import describe_send_failure
-from elastic_daemon.multinode.relay import wait_readable
+from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.supervisor.frontend_link import make_frontend_settings
 from elastic_daemon.telemetry.exposition import SampleNameCache, format_families, parse_families
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, input_address, output_address, request

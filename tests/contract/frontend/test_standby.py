@@ -14,10 +14,10 @@ from vllm.v1.engine import EngineCoreRequestType
 
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.process.launcher import ZygoteClient, ZygoteProcess
+from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
+from elastic_daemon.head.supervisor.start_policy import make_configure_request
+from elastic_daemon.node.processes.launcher import ZygoteClient, ZygoteProcess
 from elastic_daemon.settings.schema import BUNDLED_MODEL, Device, Settings
-from elastic_daemon.supervisor.frontend_link import make_frontend_settings
-from elastic_daemon.supervisor.start_policy import make_configure_request
 from elastic_daemon.wire.codec import Decoder, encode
 from elastic_daemon.wire.frontend_messages import FromFrontend, FrontendStats, Membership
 from elastic_daemon.wire.zygote_messages import ForkFrontend, ModelInfo

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from elastic_daemon.placement import minimum_ranks
+from elastic_daemon.controller.placement import minimum_ranks
 from tests.contract.models.published_commands import PUBLISHED, Published
 from tests.contract.models.published_sizes import GPUS, model_size, size_of
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from vllm.model_executor.layers.fused_moe.experts.triton_moe import TritonExperts
 
-from elastic_daemon.model_size.estimate import load_text_config
-from elastic_daemon.model_size.moe_workspace import MoeWorkspace
+from elastic_daemon.checkpoint.size.estimate import load_text_config
+from elastic_daemon.checkpoint.size.moe_workspace import MoeWorkspace
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.config.build import build_deployment
 from tests.contract.models.published_models import MODELS

@@ -13,8 +13,8 @@ from functools import partial
 
 import numpy as np
 
-from elastic_daemon.placement import EMPTY, Placement, SlotLoad, Source
-from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.controller.placement import EMPTY, Placement, SlotLoad, Source
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.distributed.store_client import connect_store
 from tests.contract.models.family_ranks import Fork, checkpoint
 from tests.contract.rank.tensor_parallel.tp_ranks import RANKS, Shard, generate, print_results, prompts, store_process

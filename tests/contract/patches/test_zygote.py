@@ -5,8 +5,8 @@ import sys
 import pytest
 from vllm.v1.core import kv_cache_coordinator
 
-from elastic_daemon import zygote
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.node.zygote import process as zygote
 from elastic_daemon.patches import registry
 from elastic_daemon.settings.schema import BUNDLED_MODEL, Device
 from elastic_daemon.wire.zygote_messages import Configure

@@ -16,7 +16,7 @@ from typing import Any
 
 from vllm.v1.engine.core import EngineCore
 
-from elastic_daemon.placement import initial
+from elastic_daemon.controller.placement import initial
 from elastic_daemon.rank.preload import preload_for_ranks
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.vllm_compat.by_version import VLLM

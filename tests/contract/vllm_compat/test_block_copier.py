@@ -11,8 +11,8 @@ from torch.overrides import TorchFunctionMode
 from vllm.utils import gpu_sync_debug
 from vllm.v1.kv_offload.base import CanonicalKVCacheRef, CanonicalKVCaches, CanonicalKVCacheTensor
 
-from elastic_daemon.kv_pool.pool import Pool, ShardIO
-from elastic_daemon.kv_pool.segment import Layout
+from elastic_daemon.node.kv_pool.pool import Pool, ShardIO
+from elastic_daemon.node.kv_pool.segment import Layout
 from elastic_daemon.vllm_compat.kv_transfer import block_copier
 from elastic_daemon.vllm_compat.kv_transfer.block_copier import BlockCopier
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import BlockCopy, PoolWorker

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from vllm.config.load import LoadConfig
 
+from elastic_daemon.checkpoint.size.estimate import INDEX_FILE, MISTRAL_INDEX_FILE, vllm_weight_files
 from elastic_daemon.errors import ConfigError, StartError
-from elastic_daemon.model_size.estimate import INDEX_FILE, MISTRAL_INDEX_FILE, vllm_weight_files
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.checkpoint.completeness import check_checkpoint_complete, find_weights
 

@@ -40,7 +40,7 @@ def test_watchdog_does_not_import_the_daemon() -> None:
 
 
 @pytest.mark.parametrize(
-    "module", ["elastic_daemon.supervisor.process", "elastic_daemon.patches", "elastic_daemon.cli", "watchdog"]
+    "module", ["elastic_daemon.head.supervisor.process", "elastic_daemon.patches", "elastic_daemon.cli", "watchdog"]
 )
 def test_importing_the_supervisor_does_not_import_vllm(module: str) -> None:
     script = f"import sys, {module}; print(sorted({{'vllm', 'torch'}} & sys.modules.keys()))"

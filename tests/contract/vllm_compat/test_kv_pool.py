@@ -18,8 +18,8 @@ from vllm.v1.core.kv_cache_utils import get_request_block_hasher
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
-from elastic_daemon.kv_pool.directory import segment_path
-from elastic_daemon.kv_pool.segment import ENTRY, INDEX_OFFSET, Segment
+from elastic_daemon.node.kv_pool.directory import segment_path
+from elastic_daemon.node.kv_pool.segment import ENTRY, INDEX_OFFSET, Segment
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.rank.heartbeat import reporter
 from elastic_daemon.settings.schema import BUNDLED_MODEL

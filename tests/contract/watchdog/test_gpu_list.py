@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.watchdog_link import gpus
-from elastic_daemon.watchdog_link.gpus import GpuDiscoveryError, query_gpus
+from elastic_daemon.node.watchdog import gpus
+from elastic_daemon.node.watchdog.gpus import GpuDiscoveryError, query_gpus
 from watchdog.simulator import Simulator, driver_environment
 
 pytestmark = pytest.mark.contract

@@ -16,11 +16,11 @@ import uvicorn
 from fastapi import FastAPI
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.watchdog_link.gpus import GpuAllowList, query_gpus
-from elastic_daemon.watchdog_link.handler import SupervisorWatchdogHandler
-from elastic_daemon.watchdog_link.routes import build_watchdog_app
+from elastic_daemon.node.watchdog.gpus import GpuAllowList, query_gpus
+from elastic_daemon.node.watchdog.handler import SupervisorWatchdogHandler
+from elastic_daemon.node.watchdog.routes import build_watchdog_app
 from tests.contract.watchdog.fake_daemon import DaemonRoutes, Watchdog, until, watching
-from tests.unit.watchdog_link.test_handler import FakeSupervisor
+from tests.unit.node.watchdog.test_handler import FakeSupervisor
 from watchdog.policy.signals import load_signal_table
 from watchdog.simulator import create, driver_environment
 from watchdog.status import render_status

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
+from elastic_daemon.node.watchdog.gpus import create_simulated_gpus
+from elastic_daemon.node.watchdog.process import WatchdogProcess, WatchdogState
 from elastic_daemon.settings.schema import WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.watchdog_link.gpus import create_simulated_gpus
-from elastic_daemon.watchdog_link.process import WatchdogProcess, WatchdogState
 from tests.contract.watchdog.fake_daemon import DaemonRoutes, serving
 from tests.support import proc
 from tests.support.documents import ROOT
@@ -36,7 +36,7 @@ PARENT = """
 import asyncio, sys
 from pathlib import Path
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.watchdog_link.process import WatchdogProcess
+from elastic_daemon.node.watchdog.process import WatchdogProcess
 from elastic_daemon.settings.schema import WatchdogMode
 
 async def main():
@@ -141,7 +141,7 @@ async def test_unreachable_daemon_is_reported(runtime_dir: Path, monkeypatch: py
     async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):
         await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat")
         (runtime_dir / "http.sock").rename(runtime_dir / "aside")
-        monkeypatch.setattr("elastic_daemon.watchdog_link.process.ERROR_DEBOUNCE_S", 0.0)
+        monkeypatch.setattr("elastic_daemon.node.watchdog.process.ERROR_DEBOUNCE_S", 0.0)
         await until(lambda: "http.sock" in (process.error or ""), "an error")
         assert events.since(0)[-1]["event"] == "watchdog_down"
         (runtime_dir / "aside").rename(runtime_dir / "http.sock")

@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from bench.lib.ports import find_free_ports
-from elastic_daemon.on_kubernetes.decisions import CLIENTS_LABEL
+from elastic_daemon.cluster.kubernetes.decisions import CLIENTS_LABEL
 from tests.e2e.agent import Agent
 from tests.e2e.cluster import Cluster
 from tests.support.certificates import make_hosts_key

@@ -11,12 +11,12 @@ from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.api.operation_tracker import OperationTracker
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.controller import Controller
+from elastic_daemon.controller.experts.respread import plan_respread
 from elastic_daemon.controller.health_report import HealthView, PlacementView
 from elastic_daemon.controller.membership import Status
+from elastic_daemon.controller.placement import initial
 from elastic_daemon.controller.policy import AutoscaleConfig, Policy
-from elastic_daemon.controller.respread import plan_respread
 from elastic_daemon.errors import StartError
-from elastic_daemon.placement import initial
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.rank_messages import to_expert_map

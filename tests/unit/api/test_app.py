@@ -18,7 +18,7 @@ from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport, Req
 from elastic_daemon.errors import ControlClosed
 from elastic_daemon.telemetry.events import MAX_EVENTS
 from tests.support.messages import numbers_in
-from tests.unit.supervisor.supervised_plane import SNAPSHOT, Plane, control_client
+from tests.unit.head.supervisor.supervised_plane import SNAPSHOT, Plane, control_client
 
 
 @pytest.fixture

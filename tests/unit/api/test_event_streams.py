@@ -16,7 +16,7 @@ from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.event_stream import MAX_STREAMS
 from elastic_daemon.telemetry.events import MAX_EVENTS
 from tests.support.messages import numbers_in
-from tests.unit.supervisor.supervised_plane import Plane, control_client
+from tests.unit.head.supervisor.supervised_plane import Plane, control_client
 
 pytestmark = pytest.mark.long
 

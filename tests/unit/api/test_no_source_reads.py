@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from elastic_daemon.api.routes.app import make_control_app
-from elastic_daemon.watchdog_link.routes import build_watchdog_app
+from elastic_daemon.node.watchdog.routes import build_watchdog_app
 from tests.unit.api.fake_control_plane import FakeControlPlane
 
 

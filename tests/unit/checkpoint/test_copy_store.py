@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from elastic_daemon.checkpoint.copy_store import CopyStore
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.process.resources import Capacity
-from elastic_daemon.process.runtime_dir import InheritedRuntimeDir
+from elastic_daemon.node.expert_copies.store import CopyStore
+from elastic_daemon.node.resources import Capacity
+from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
 from elastic_daemon.wire.copy_messages import KnownCopies
 
 SIZE = 10
@@ -39,7 +39,7 @@ class Node:
 def node(tmp_path, monkeypatch):
     node = Node(tmp_path)
     monkeypatch.setattr(
-        "elastic_daemon.checkpoint.copy_store.directory_capacities", lambda _: [Capacity(node.free, 1000)]
+        "elastic_daemon.node.expert_copies.store.directory_capacities", lambda _: [Capacity(node.free, 1000)]
     )
     return node
 

@@ -10,8 +10,8 @@ import psutil
 import pytest
 from structlog.testing import capture_logs
 
-from elastic_daemon.checkpoint import page_cache
-from elastic_daemon.checkpoint.page_cache import ResidentCheckpoint, keep_resident, prefetch_checkpoint
+from elastic_daemon.node import checkpoint_cache as page_cache
+from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, keep_resident, prefetch_checkpoint
 
 SIZE = 32 << 20
 

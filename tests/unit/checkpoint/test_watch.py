@@ -9,9 +9,9 @@ import threading
 import pytest
 from structlog.testing import capture_logs
 
-from elastic_daemon.checkpoint.watch import CheckpointMonitor, watch_checkpoint
-from elastic_daemon.model_size import file_identity
-from elastic_daemon.model_size.file_identity import identify_files
+from elastic_daemon.checkpoint import file_identity
+from elastic_daemon.checkpoint.file_identity import identify_files
+from elastic_daemon.node.checkpoint_watch import CheckpointMonitor, watch_checkpoint
 from elastic_daemon.wire.zygote_messages import ModelInfo
 
 SHARDS = [f"model-{index}.safetensors" for index in range(5)]

@@ -18,7 +18,7 @@ import uvicorn
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.cli import main
-from elastic_daemon.process.runtime_dir import http_socket_path
+from elastic_daemon.node.runtime.directory import http_socket_path
 from tests.support.certificates import SignedCertificate
 from tests.unit.api.fake_control_plane import FakeControlPlane
 

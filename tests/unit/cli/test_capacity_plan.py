@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elastic_daemon.checkpoint.size import ModelSize, moe_layers, read_model_size
 from elastic_daemon.cli import main
 from elastic_daemon.cli.commands.capacity_plan import (
     GIB,
@@ -25,9 +26,8 @@ from elastic_daemon.cli.commands.capacity_plan import (
     recommend_option,
 )
 from elastic_daemon.cli.commands.plan import format_availability
+from elastic_daemon.controller.placement import PlacementError, expert_safety, initial, survivable_losses
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.model_size import ModelSize, moe_layers, read_model_size
-from elastic_daemon.placement import PlacementError, expert_safety, initial, survivable_losses
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.contract.models.published_models import MODELS
 

@@ -8,7 +8,7 @@ from http.server import HTTPServer, SimpleHTTPRequestHandler
 
 import pytest
 
-from elastic_daemon.multinode.compatibility import MUST_MATCH, describe
+from elastic_daemon.cluster.compatibility import MUST_MATCH, describe
 from tests.unit.cli.command_line import run
 
 

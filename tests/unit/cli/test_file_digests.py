@@ -9,7 +9,7 @@ import pytest
 
 from elastic_daemon.cli import entrypoint
 from elastic_daemon.cli.commands.file_digests import digest_referenced_files
-from elastic_daemon.master import systemd_shim
+from elastic_daemon.head.master import systemd_shim
 
 
 @pytest.fixture

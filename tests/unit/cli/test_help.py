@@ -145,7 +145,7 @@ def _supervisor(outcome: int | Exception) -> Callable[[Context], int]:
         context[1].setattr(
             "elastic_daemon.cli.commands.serve.run_master", lambda *_, **__: None
         )  # the real one would fork this process
-        context[1].setattr("elastic_daemon.supervisor.process.run_supervisor", stub)
+        context[1].setattr("elastic_daemon.head.supervisor.process.run_supervisor", stub)
         context[1].setattr(
             "elastic_daemon.settings.environment.set_private_umask", lambda: None
         )  # the umask would outlast the test

@@ -16,8 +16,8 @@ from structlog.testing import capture_logs
 from elastic_daemon.cli import process_setup
 from elastic_daemon.cli.process_setup import ensure_home, require_pidfd, warn_if_loopback_in_container
 from elastic_daemon.errors import StartError
-from elastic_daemon.process.launcher import fallback_home_env, warn_if_no_home
-from elastic_daemon.process.runtime_files import FALLBACK_HOME
+from elastic_daemon.node.processes.launcher import fallback_home_env, warn_if_no_home
+from elastic_daemon.node.runtime.files import FALLBACK_HOME
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from watchdog.cli import make_parser

@@ -13,8 +13,8 @@ from elastic_daemon.cli.commands.serve_multinode import (
     parse_multinode_flags,
 )
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.master import systemd_shim
-from elastic_daemon.supervisor.reload import diff_settings
+from elastic_daemon.head.master import systemd_shim
+from elastic_daemon.head.supervisor.reload import diff_settings
 from tests.unit.cli.command_line import run
 
 OTHER_FLAGS = ("--max-model-len", "4096", "--trust-remote-code", "--seed", "-1")

@@ -27,7 +27,7 @@ sys.addaudithook(signal_at_step)
 main()
 """
 
-STEPS = ("import pydantic", "open daemon.lock", "subprocess.Popen elastic_daemon.zygote")
+STEPS = ("import pydantic", "open daemon.lock", "subprocess.Popen elastic_daemon.node.zygote.process")
 """Audit events, each with a part of its arguments."""
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from elastic_daemon.cli.commands.trace_file import parse_trace, read_trace
 from elastic_daemon.cli.commands.trace_replay import replay, summarize
-from elastic_daemon.placement import slots_per_rank
+from elastic_daemon.controller.placement import slots_per_rank
 from elastic_daemon.settings.schema import Settings
 from tests.unit.cli.command_line import run
 from watchdog.system.text_files import TextFileError

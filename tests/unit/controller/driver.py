@@ -6,13 +6,13 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeVar
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.controller import Controller
-from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.experts.respread import plan_respread
 from elastic_daemon.controller.membership import MEMBER_STATES, SERVING_STATES, RankState, Status
+from elastic_daemon.controller.placement import Placement, initial
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.respread import plan_respread
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import Placement, initial
 
 A = TypeVar("A")
 
@@ -68,7 +68,7 @@ class Shell:
 
     def strip_snapshot(self, actions: Iterable[p.Action]) -> list[p.Action]:
         """Store the snapshot, and return the other actions."""
-        self.snapshot = next((action.legacy for action in of(p.SaveSnapshot, actions)), self.snapshot)
+        self.snapshot = next((action.snapshot for action in of(p.SaveSnapshot, actions)), self.snapshot)
         return [action for action in actions if not isinstance(action, p.SaveSnapshot)]
 
     def tick(self) -> list[p.Action]:
@@ -145,7 +145,7 @@ class Shell:
         self.num_commands += 1
         return self.send(p.ScaleCommand(f"op-{self.num_commands}", target, retire, timeout_s, patient))
 
-    def command(self, action: p.RankAction, rank: int, timeout_s: float = 60.0) -> list[p.Action]:
+    def command(self, action: p.RankOperation, rank: int, timeout_s: float = 60.0) -> list[p.Action]:
         self.num_commands += 1
         return self.send(p.RankCommand(f"op-{self.num_commands}", rank, action, timeout_s))
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from elastic_daemon.controller.autoscale_policy import AutoscalePolicy
+from elastic_daemon.controller.scaling.autoscale_policy import AutoscalePolicy
 
 WINDOW_S = 600.0
 

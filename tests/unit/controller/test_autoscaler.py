@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import GpuPool
-from elastic_daemon.controller.head_failover import make_portable
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState
+from elastic_daemon.controller.nodes.head_failover import make_portable
 from elastic_daemon.controller.policy import AutoscaleConfig
 from tests.unit.controller.driver import POLICY, Shell, events, of
 from tests.unit.controller.test_failover import fail_over
@@ -109,8 +109,8 @@ def test_a_loss_cancels_a_shrink_that_would_pass_the_minimum() -> None:
     assert shell.settle().serving == [1, 2, 3]
 
 
-@pytest.mark.parametrize("action", [p.RankAction.DRAIN, p.RankAction.EXCLUDE])
-def test_growth_leaves_an_operators_rank_out(action: p.RankAction) -> None:
+@pytest.mark.parametrize("action", [p.RankOperation.DRAIN, p.RankOperation.EXCLUDE])
+def test_growth_leaves_an_operators_rank_out(action: p.RankOperation) -> None:
     shell = autoscaled()
     shell.command(action, 1)
     assert not load(shell.settle(), 2.5, 30)
@@ -122,7 +122,7 @@ def test_growth_leaves_an_operators_rank_out(action: p.RankAction) -> None:
 def test_a_rank_that_is_excluded_while_it_retires_stays_out() -> None:
     shell = autoscaled()
     assert load(shell, 0, 2 * WINDOW_S)
-    shell.command(p.RankAction.EXCLUDE, 3)
+    shell.command(p.RankOperation.EXCLUDE, 3)
     assert load(shell.settle(), 9, 30)
     assert shell.settle().serving == [0, 1, 2, 4, 5]
 

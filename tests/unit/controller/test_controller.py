@@ -117,7 +117,7 @@ def test_rank_is_killed_and_restarted_after_the_start_timeout() -> None:
     shell.ready(0, 1, 2)
     [kill] = of(p.KillRank, shell.tick())
     assert (kill.rank, kill.incarnation, numbers_in(kill.reason)) == (3, 4, [100])
-    assert "checkpoint" in kill.reason and kill.doubtful
+    assert "checkpoint" in kill.reason and kill.dump_stacks
     assert shell.now == 100.0
     assert len(of(p.Regroup, shell.actions)) == 3, "the others are enough, and have waited long enough"
     assert [start.rank for start in of(p.StartRank, shell.recover(0, 1, 2).tick())] == [3]

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import GpuPool
-from elastic_daemon.controller.head_failover import NodeReport, ReplicatedState, make_portable, plan_adoption
-from elastic_daemon.controller.incidents import REPEAT_WINDOW_S
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
+from elastic_daemon.controller.integrity.incidents import REPEAT_WINDOW_S
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.nodes.head_failover import NodeReport, ReplicatedState, make_portable, plan_adoption
+from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import Source
 from tests.unit.controller.driver import LAYERS, POLICY, Shell, events, killed, of, published
 from tests.unit.controller.test_failover import fail_over
 
@@ -116,7 +116,7 @@ def test_rank_outside_the_group_restarts_without_a_pause() -> None:
 @pytest.mark.parametrize("dense", [True, False])
 def test_draining_rank_stops_at_once_and_stays_out(dense: bool) -> None:
     shell = serving()
-    shell.command(p.RankAction.DRAIN, 1)
+    shell.command(p.RankOperation.DRAIN, 1)
     assert of(p.Fence, corrupt(shell, 1, dense=dense))
     assert shell.settle().serving == [0, 2, 3] and shell.report().state is p.OperationState.DONE
 
@@ -188,7 +188,7 @@ def test_repeat_on_an_unknown_gpu_leaves_the_rank_out() -> None:
         corrupt(shell, 1, serial)
         shell.settle()
     assert shell.serving == [0, 2, 3]
-    shell.command(p.RankAction.RELEASE, 1)
+    shell.command(p.RankOperation.RELEASE, 1)
     assert repair_of(corrupt(shell.settle(), 1)) == "reload"
 
 
@@ -221,7 +221,7 @@ def test_release_clears_a_running_rank() -> None:
     for serial in (1, 2):
         corrupt(shell, 0, serial)
         shell.settle()
-    shell.command(p.RankAction.RELEASE, 0)
+    shell.command(p.RankOperation.RELEASE, 0)
     assert shell.state(0) is RankState.ACTIVE and not barred(shell)
 
 

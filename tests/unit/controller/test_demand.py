@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.autoscale_policy import AutoscalePolicy
-from elastic_daemon.controller.demand import demand_in_ranks
+from elastic_daemon.controller.scaling.autoscale_policy import AutoscalePolicy
+from elastic_daemon.controller.scaling.demand import demand_in_ranks
 
 BUSY = p.LoadSampled(ranks=4, batch_slots=100, requests=40, running=40)
 

@@ -9,10 +9,17 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.doubted_steps import MAX_SPANS, StepRecord, first_step, may_read, merge_spans, stamp_for
-from elastic_daemon.controller.gpu_pool import GpuPool
-from elastic_daemon.controller.head_failover import _merge_doubts
-from elastic_daemon.controller.planned_changes import CHECK_TIMEOUT_S
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
+from elastic_daemon.controller.integrity.doubted_steps import (
+    MAX_SPANS,
+    StepRecord,
+    first_step,
+    may_read,
+    merge_spans,
+    stamp_for,
+)
+from elastic_daemon.controller.nodes.head_failover import _merge_doubts
+from elastic_daemon.controller.scaling.planned_changes import CHECK_TIMEOUT_S
 from tests.unit.controller.driver import POLICY, Shell, events, of
 from tests.unit.controller.test_corruption import GPUS, corrupt, serving
 from tests.unit.controller.test_failover import fail_over
@@ -32,7 +39,7 @@ def doubted(shell: Shell) -> p.StepSpans:
 
 def draining(rank: int) -> Shell:
     shell = serving()
-    shell.command(p.RankAction.DRAIN, rank)
+    shell.command(p.RankOperation.DRAIN, rank)
     return respond(shell)
 
 

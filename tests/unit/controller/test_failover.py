@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
-from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.recovery.supervisor_failover import REASON_DIED_IN_FAILOVER
 from elastic_daemon.controller.shutdown import REASON_DRAIN_TIMEOUT
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.controller.supervisor_failover import REASON_DIED_IN_FAILOVER
 from tests.unit.controller.driver import POLICY, Shell, events, killed, of, published
 
 A, B, C, D, SPARE = GPUS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d", "GPU-spare")
@@ -194,7 +194,7 @@ def test_unjoinable_new_rank_costs_no_other_rank() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.recover(0, 2, 3)
-    shell.command(p.RankAction.RELEASE, 1)
+    shell.command(p.RankOperation.RELEASE, 1)
     shell.ready(1)
     shell.tick()
     assert shell.state(1) is RankState.JOINING
@@ -254,18 +254,18 @@ def test_disabled_automation_stays_disabled() -> None:
 
 def test_drained_rank_stays_out() -> None:
     shell = Shell(RESTORING).serve()
-    shell.command(p.RankAction.DRAIN, 2)
+    shell.command(p.RankOperation.DRAIN, 2)
     shell.settle()
     fail_over(shell)
     assert shell.settle().serving == [0, 1, 3]
     assert shell.controller.reason == "rank 2: drained by an operator"
-    shell.command(p.RankAction.RELEASE, 2)
+    shell.command(p.RankOperation.RELEASE, 2)
     assert shell.settle().serving == [0, 1, 2, 3]
 
 
 def test_unfinished_drain_is_abandoned() -> None:
     shell = Shell(RESTORING).serve()
-    shell.command(p.RankAction.DRAIN, 2)
+    shell.command(p.RankOperation.DRAIN, 2)
     assert shell.state(2) is RankState.DRAINING
     fail_over(shell)
     shell.recover(0, 1, 2, 3)
@@ -304,7 +304,7 @@ def test_unfinished_scale_down_is_rolled_back() -> None:
 
 def test_drained_rank_stays_out_after_an_abandoned_scale_down() -> None:
     shell = Shell(RESTORING).serve()
-    shell.command(p.RankAction.DRAIN, 1)
+    shell.command(p.RankOperation.DRAIN, 1)
     shell.settle().scale(2)
     fail_over(shell)
     assert shell.settle().serving == [0, 2, 3]
@@ -412,14 +412,14 @@ def test_rank_returns_to_its_previous_gpu() -> None:
 
 def test_gpu_of_an_excluded_rank_stays_reserved() -> None:
     shell = Shell(RESTORING, GpuPool(GPUS[:4], 1, 2.0)).serve()
-    shell.command(p.RankAction.EXCLUDE, 2)
+    shell.command(p.RankOperation.EXCLUDE, 2)
     shell.settle()
     for _ in range(2):
         fail_over(shell, gpus=pool())
     shell.report_gpus(A, C, D, GPU_b="fell off the bus")
     shell.exited(1)
     assert shell.settle().serving == [0, 3]
-    shell.command(p.RankAction.RELEASE, 2)
+    shell.command(p.RankOperation.RELEASE, 2)
     assert shell.settle().serving == [0, 2, 3]
     assert shell.start_of(2).gpu == C
 
@@ -473,10 +473,10 @@ def test_snapshot_is_saved_first_and_only_on_changes() -> None:
     controller = Controller(POLICY, 0.0)
     first, *others = controller.start(0.0)
     assert isinstance(first, p.SaveSnapshot)
-    assert [saved.rank for saved in first.legacy.ranks] == [0, 1, 2, 3]
+    assert [saved.rank for saved in first.snapshot.ranks] == [0, 1, 2, 3]
     assert not of(p.SaveSnapshot, others)
     assert not of(p.SaveSnapshot, controller.handle(p.Tick(), 1.0))
     first, *others = controller.handle(p.RankExited(2, 3, "signal 9"), 2.0)
     assert isinstance(first, p.SaveSnapshot)
-    assert first.legacy.absent == {2: "signal 9"}
+    assert first.snapshot.absent == {2: "signal 9"}
     assert others

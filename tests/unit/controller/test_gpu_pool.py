@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.controller.gpu_pool import BARRED_RETRY_S, MAX_BARRED_RETRY_S, REASON_NOT_LISTED, GpuPool
+from elastic_daemon.controller.capacity.gpu_pool import BARRED_RETRY_S, MAX_BARRED_RETRY_S, REASON_NOT_LISTED, GpuPool
 from elastic_daemon.controller.protocol import GpuSeen
 from tests.support.messages import numbers_in
 

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.audit_vote import Voter, vote
-from elastic_daemon.controller.integrity_checks import MAX_TIME_SHARE
+from elastic_daemon.controller.integrity.audit_vote import Voter, vote
+from elastic_daemon.controller.integrity.checks import MAX_TIME_SHARE
 from elastic_daemon.controller.membership import RankState, Status
 from tests.unit.controller.driver import Shell, events, killed, of
 from tests.unit.controller.test_corruption import CHECKING, GPUS, SINGLE, TIGHT, B, barred, corrupt, repair_of, serving
@@ -156,7 +156,7 @@ def test_vote_without_a_majority_removes_nothing(policy, wrong: list[int]) -> No
     assert of(p.CheckFinished, actions) and not killed(actions)
     assert [rank for rank in shell.serving if shell.state(rank) is RankState.SUSPECT] == wrong
     assert not checked(shell, wrong[0], audit=WRONG) and shell.controller.next_deadline() is None
-    shell.command(p.RankAction.RELEASE, wrong[0])
+    shell.command(p.RankOperation.RELEASE, wrong[0])
     assert shell.state(wrong[0]) is RankState.ACTIVE
 
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.placement import missing
+from elastic_daemon.controller.placement import missing
 from tests.unit.controller.driver import LAYERS, POLICY, Shell, events, killed, of
 
 REBOOT = "reboot the node"

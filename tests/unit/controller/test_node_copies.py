@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
-from elastic_daemon.controller.gpu_pool import GpuPool
-from elastic_daemon.placement import Source, single_copies
+from elastic_daemon.controller.placement import Source, single_copies
 from tests.unit.controller.driver import POLICY, Shell, events, of
 
 

@@ -13,8 +13,8 @@ import pytest
 from elastic_daemon.api.group_reports import MAX_RECOVERIES, RecoveryHistory
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.controller.health_report import PlacementView
+from elastic_daemon.controller.placement import EMPTY, Placement, copies, expert_safety, initial
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport, RequestCounts
-from elastic_daemon.placement import EMPTY, Placement, copies, expert_safety, initial
 from tests.support.messages import numbers_in
 from tests.unit.api.fake_control_plane import FakeControlPlane
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState, Status
 from tests.support.messages import numbers_in
 from tests.unit.controller.driver import POLICY, Shell, events, of, published
 
-Action, State = p.RankAction, p.OperationState
+Action, State = p.RankOperation, p.OperationState
 RESTORING = replace(POLICY, restore=True)
 SINGLE = replace(RESTORING, slots=6)
 """Some experts have a single copy, and any three ranks can hold all of them."""

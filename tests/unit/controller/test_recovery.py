@@ -10,9 +10,9 @@ import pytest
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.membership import MEMBER_STATES, RankState, Status
+from elastic_daemon.controller.placement import NotEnoughSlots, missing
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import NotEnoughSlots, missing
 from tests.support.messages import numbers_in
 from tests.unit.controller.driver import POLICY, SYNCED, Shell, events, of, published, unavailable_shell
 
@@ -102,7 +102,7 @@ def test_loss_in_a_later_phase_returns_to_fencing(step: str) -> None:
 def fence_timeout_kills(actions):
     """Return (rank, incarnation, seconds in the reason) for each kill."""
     return [
-        (kill.rank, kill.incarnation, *numbers_in(kill.reason)) for kill in of(p.KillRank, actions) if kill.doubtful
+        (kill.rank, kill.incarnation, *numbers_in(kill.reason)) for kill in of(p.KillRank, actions) if kill.dump_stacks
     ]
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState
 from tests.unit.controller.driver import POLICY, Shell, events, of, published
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.capacity import RestartBackoff
+from elastic_daemon.controller.capacity.rank_starts import RestartBackoff
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.state import Phase
 from tests.support.messages import numbers_in
@@ -136,7 +136,7 @@ def test_failing_rank_does_not_block_other_joins() -> None:
     shell.exited(2, 3)
     shell.recover(0, 1)
     for number, rank in enumerate((2, 3)):
-        shell.send(p.RankCommand(f"op-{number}", rank, p.RankAction.RELEASE, 10.0))
+        shell.send(p.RankCommand(f"op-{number}", rank, p.RankOperation.RELEASE, 10.0))
     shell.ready(3)
     for _ in range(POLICY.max_start_attempts):
         while shell.state(2) is not RankState.STARTING:

@@ -8,9 +8,9 @@ from itertools import pairwise
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.capacity import NO_USABLE_GPU
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
+from elastic_daemon.controller.capacity.rank_starts import NO_USABLE_GPU
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.state import Phase
 from tests.support.messages import numbers_in
@@ -281,7 +281,7 @@ def test_progressing_start_never_times_out() -> None:
 def test_release_skips_the_backoff() -> None:
     shell = serving_on(A, B, C, D)
     outage(shell, 2, attempts=10)
-    shell.command(p.RankAction.RELEASE, 2, 10.0)
+    shell.command(p.RankOperation.RELEASE, 2, 10.0)
     assert shell.state(2) is RankState.STARTING
     shell.failed(2, error=OUTAGE, by_device=False)
     failed = shell.now
@@ -330,7 +330,7 @@ def test_crash_backoff_grows_without_barring_the_gpu():
     assert set(gpus) == {C} and not of(p.StoreBarred, shell.actions)
     assert crash(shell, 2, by_device=False)[0] == pytest.approx(1), "a kill does not count as a crash"
     shell.failed(2)
-    shell.recover(0, 1, 3).command(p.RankAction.RELEASE, 2)
+    shell.recover(0, 1, 3).command(p.RankOperation.RELEASE, 2)
     assert crash(shell.settle(), 2)[0] == pytest.approx(1), "a release resets the crash count"
 
 
@@ -373,7 +373,7 @@ def test_releasing_a_rank_releases_its_gpu() -> None:
     shell = serving_on(A, B, C, D)
     shell.exited(2)
     shell.settle(failing={2})
-    shell.command(p.RankAction.RELEASE, 2, 10.0)
+    shell.command(p.RankOperation.RELEASE, 2, 10.0)
     assert of(p.StoreBarred, shell.actions)[-1] == p.StoreBarred({})
     assert shell.settle().serving == [0, 1, 2, 3]
 

@@ -1,4 +1,4 @@
-"""When the controller respreads, rebalances and stores experts. The plans are tested in tests/unit/placement."""
+"""When the controller respreads, rebalances and stores experts. The plans are tested in placement/."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import pytest
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.deadlines import Deadline
+from elastic_daemon.controller.experts.respread import COPY_REPORT_INTERVAL_S
 from elastic_daemon.controller.membership import RankState
+from elastic_daemon.controller.placement import Placement, Source, balancedness, copies
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.respread import COPY_REPORT_INTERVAL_S
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import Placement, Source, balancedness, copies
 from tests.unit.controller.driver import LAYERS, POLICY, Shell, events, of
 
 SPREADING = replace(POLICY, target=5, respread=True)
@@ -133,7 +133,7 @@ def test_expert_map_changes_are_tracked() -> None:
 
 def test_respread_waits_for_a_departure() -> None:
     shell = after_a_loss()
-    shell.command(p.RankAction.DRAIN, 4)
+    shell.command(p.RankOperation.DRAIN, 4)
     assert not of(p.Respread, shell.tick())
     shell.moved()
     assert [event["purpose"] for event in events("spreading_experts", shell.actions)] == ["evacuation"]
@@ -144,7 +144,7 @@ def test_respread_waits_for_a_departure() -> None:
 
 def test_evacuation_replaces_a_running_respread() -> None:
     shell = spreading()
-    shell.command(p.RankAction.DRAIN, 4)
+    shell.command(p.RankOperation.DRAIN, 4)
     moves = of(p.Respread, shell.moved())
     assert {move.serial for move in moves} == {2}
     held = [p.RankRespread(*shell.identity(rank), 2, 1, shell.expert_map(rank), 0.1, 10) for rank in (0, 1, 3, 4)]
@@ -156,7 +156,7 @@ def test_evacuation_replaces_a_running_respread() -> None:
 def test_canceled_departure_triggers_a_respread() -> None:
     shell = spreading()
     shell.respread(0, 1, 3, 4)
-    shell.command(p.RankAction.DRAIN, 1, timeout_s=5.0)
+    shell.command(p.RankOperation.DRAIN, 1, timeout_s=5.0)
     shell.tick()
     assert shell.report().state is p.OperationState.TIMED_OUT
     assert Deadline.RESPREAD_START in shell.controller.core.deadlines

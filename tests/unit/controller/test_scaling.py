@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import SERVING_STATES, RankRecord, RankState, Status
-from elastic_daemon.controller.operations import lowest_free_ids, pick_ranks_to_retire
+from elastic_daemon.controller.placement import missing
+from elastic_daemon.controller.scaling.operations import lowest_free_ids, pick_ranks_to_retire
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import missing
 from tests.support.messages import numbers_in
 from tests.unit.controller.driver import POLICY, Shell, events, of, published
 
@@ -132,7 +132,7 @@ def test_timeout_while_ranks_are_starting() -> None:
     shell.ready(4)
     actions = shell.tick()
     assert shell.now == 10.0
-    assert [(kill.rank, kill.doubtful) for kill in of(p.KillRank, actions)] == [(4, False), (5, False)]
+    assert [(kill.rank, kill.dump_stacks) for kill in of(p.KillRank, actions)] == [(4, False), (5, False)]
     message = check_result(shell, State.TIMED_OUT, 4)
     assert numbers_in(message) == [10, 4] and "starting ranks" in message
     assert (shell.state(4), shell.state(5)) == (RankState.RETIRED, RankState.RETIRED)
@@ -220,7 +220,7 @@ def test_ranks_leave_gracefully() -> None:
     assert shell.report().phase == "moving experts"
     assert not of(p.Fence, shell.respread(0, 1, 2, 3))
     actions = shell.respread(4)
-    assert of(p.KillRank, actions) == [p.KillRank(*leaving, "scaled down by an operator", doubtful=False)]
+    assert of(p.KillRank, actions) == [p.KillRank(*leaving, "scaled down by an operator", dump_stacks=False)]
     assert [fence.rank for fence in of(p.Fence, actions)] == [0, 1, 2, 3]
     assert stored_targets(shell) == []
     shell.fenced(0, 1, 2, 3)
@@ -274,7 +274,7 @@ def test_scale_down_kills_a_starting_rank() -> None:
     shell.recover(0, 2, 3).tick()
     assert shell.state(1) is RankState.STARTING
     [kill] = of(p.KillRank, shell.scale(3))
-    assert ((kill.rank, kill.incarnation), kill.doubtful) == (shell.identity(1), False)
+    assert ((kill.rank, kill.incarnation), kill.dump_stacks) == (shell.identity(1), False)
     check_result(shell, State.DONE, 3)
 
 
@@ -385,7 +385,7 @@ def test_patient_operation_waits_while_the_group_restarts() -> None:
 
 def test_drained_rank_stays_out_after_a_rolled_back_scale_down() -> None:
     shell = Shell(SCALING).serve()
-    shell.command(p.RankAction.DRAIN, 1)
+    shell.command(p.RankOperation.DRAIN, 1)
     shell.settle().scale(2, timeout_s=10.0)
     shell.tick()
     check_result(shell, State.TIMED_OUT, 4)
@@ -399,7 +399,7 @@ def test_drained_rank_stays_out_after_a_rolled_back_scale_down() -> None:
 
 def scale_up_after_a_drain() -> Shell:
     shell = Shell(SCALING).serve()
-    shell.command(p.RankAction.DRAIN, 1)
+    shell.command(p.RankOperation.DRAIN, 1)
     shell.settle().scale(5, timeout_s=10.0)
     return shell
 
@@ -419,7 +419,7 @@ def test_drained_rank_is_left_out_again_after_a_rolled_back_scale_up(ready: tupl
 def test_drained_rank_returns_despite_the_rollback_if_released_or_needed(meanwhile: str) -> None:
     shell = scale_up_after_a_drain()
     if meanwhile == "released":
-        shell.command(p.RankAction.RELEASE, 1)
+        shell.command(p.RankOperation.RELEASE, 1)
     else:
         shell.exited(2, 3)
         shell.fenced(0)
@@ -432,7 +432,7 @@ def test_waiting_operation_does_not_start_a_rank_excluded_meanwhile() -> None:
     shell = Shell(SCALING).serve()
     shell.exited(3)
     shell.scale(5)
-    shell.command(p.RankAction.EXCLUDE, 2)
+    shell.command(p.RankOperation.EXCLUDE, 2)
     assert shell.settle().serving == [0, 1, 3]
     report = of(p.OperationChanged, shell.actions)[-1].report
     assert (report.operation, report.state, len(shell.controller.capacity.wanted)) == ("op-1", State.BUSY, 4)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState, Status
 from tests.support.messages import numbers_in
 from tests.unit.controller.driver import POLICY, Shell, events, killed, of
@@ -29,7 +29,7 @@ def shell() -> Shell:
 
 def release(shell: Shell) -> list[int]:
     """Release the rank, and return the ranks that this kills."""
-    actions = shell.command(p.RankAction.RELEASE, 0)
+    actions = shell.command(p.RankOperation.RELEASE, 0)
     assert shell.report().state is p.OperationState.DONE
     return killed(actions)
 

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.verdicts import VerdictAction, VerdictContext, decide_action
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.placement import missing
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.controller.verdicts import VerdictAction, VerdictContext, decide_action
-from elastic_daemon.placement import missing
 from tests.unit.controller.driver import POLICY, Shell, events, of, published, unavailable_shell
 
 GPU, XID = "GPU-2", "xid 79: GPU has fallen off the bus"
@@ -73,7 +73,7 @@ def test_drain_verdict_removes_the_rank_gracefully() -> None:
     assert missing(move.placement.restricted([0, 1, 3])) == (), "the remaining ranks get every expert"
     assert not of(p.Fence, shell.respread(0, 1, 2))
     actions = shell.respread(3)
-    assert of(p.KillRank, actions) == [p.KillRank(*identity, XID, doubtful=False)]
+    assert of(p.KillRank, actions) == [p.KillRank(*identity, XID, dump_stacks=False)]
     assert [fence.rank for fence in of(p.Fence, actions)] == [0, 1, 3]
     shell.fenced(0, 1, 3)
     assert [regroup.loads for regroup in of(p.Regroup, shell.actions)[-3:]] == [(), (), ()], "the regroup loads nothing"

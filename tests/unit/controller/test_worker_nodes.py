@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool, gpu_node
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
-from elastic_daemon.controller.gpu_pool import GpuPool, gpu_node
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.controller.node_replacement import EVICTION_TIMEOUT_S, RETRY_S, SETTLE_S
+from elastic_daemon.controller.nodes.replacement import EVICTION_TIMEOUT_S, RETRY_S, SETTLE_S
 from tests.unit.controller.driver import POLICY, Shell, events, killed, of, published
 
 NODE_POLICY = replace(POLICY, restore=True, respread=True, replace_nodes=True, survive_nodes=1)
@@ -156,7 +156,7 @@ def test_needed_node_is_refused_once_for_each_announcement():
 
 def test_node_does_not_wait_for_an_operators_drain_which_still_applies():
     shell = serving("abcd", target=6)
-    shell.command(p.RankAction.DRAIN, 2, timeout_s=600.0)
+    shell.command(p.RankOperation.DRAIN, 2, timeout_s=600.0)
     view = published(shell.leave("a"))
     assert [rank for rank, _ in view.draining] == [0, 1, 2] and view.patience_s == 0
     assert shell.settle().serving == [0, 1, 3, 4, 5]
@@ -265,7 +265,7 @@ def test_gpu_that_is_no_longer_listed_causes_an_eviction():
 
 def test_no_eviction_for_an_operators_drain_or_without_automation():
     shell = serving("abc")
-    shell.command(p.RankAction.DRAIN, 0)
+    shell.command(p.RankOperation.DRAIN, 0)
     shell.settle().send(p.AutomationSwitched(False))
     shell.lose_gpu("GPU-c0@c")
     assert not shell.settle().evictions

@@ -58,7 +58,7 @@ def kill_itself(_):
 
 if __name__ == "__main__":
     from elastic_daemon.frontend.sandbox.zygote import start_zygote
-    from elastic_daemon.process.startup import disable_core_dumps
+    from elastic_daemon.node.processes.startup import disable_core_dumps
 
     disable_core_dumps()
     test = socket.socket(fileno=int(sys.argv[1]))

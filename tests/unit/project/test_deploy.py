@@ -15,9 +15,9 @@ from prometheus_client import REGISTRY
 from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.protocol import RecoveryKind
-from elastic_daemon.controller.recovery_record import RecoveryPhase
-from elastic_daemon.placement import Source
+from elastic_daemon.controller.recovery.record import RecoveryPhase
 from elastic_daemon.telemetry.exposition import RegistryRenderer
 from elastic_daemon.telemetry.integrity import NON_FINITE_OUTCOMES
 from elastic_daemon.telemetry.metrics import PRESERVED_LABELS, Metrics

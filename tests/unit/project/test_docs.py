@@ -37,11 +37,11 @@ from elastic_daemon.cli import make_parser
 from elastic_daemon.cli.commands.operate import OPERATION_COMMANDS
 from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.placement import expert_safety, initial, slots_per_rank, survivable_losses
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
-from elastic_daemon.controller.recovery_record import RecoveryPhase
+from elastic_daemon.controller.recovery.record import RecoveryPhase
 from elastic_daemon.controller.state import NEXT_PHASES, TERMINAL_PHASES, Phase
-from elastic_daemon.placement import expert_safety, initial, slots_per_rank, survivable_losses
-from elastic_daemon.process.runtime_files import SOCKET_NAMES
+from elastic_daemon.node.runtime.files import SOCKET_NAMES
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
 from scripts import cli_doc, config_doc, flags_doc, messages_doc, support_matrix_doc

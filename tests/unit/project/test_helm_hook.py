@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from elastic_daemon.multinode.compatibility import describe
+from elastic_daemon.cluster.compatibility import describe
 from tests.unit.project.test_helm import AUTOSCALED, MULTI, SINGLE, container_of, of_kind, pods
 
 

@@ -15,15 +15,15 @@ from tests.support.documents import ROOT
 PACKAGE = ROOT / "elastic_daemon"
 
 LAYERS = (
-    {"cli", "zygote"},
-    {"supervisor", "frontend", "rank", "on_ray"},
-    {"master", "patches/*"},
-    {"multinode", "vllm_compat", "on_kubernetes"},
-    {"checkpoint", "watchdog_link", "kv_pool"},
-    {"process", "api"},
+    {"cli", "node/zygote"},
+    {"head/supervisor", "frontend", "rank", "cluster/ray"},
+    {"head/master", "patches/*"},
+    {"cluster", "vllm_compat"},
+    {"node"},
+    {"api"},
     {"telemetry", "wire"},
-    {"controller", "model_size", "settings", "patches"},
-    {"placement", "errors", "concurrency"},
+    {"controller", "checkpoint", "settings", "patches"},
+    {"controller/placement", "errors", "concurrency"},
 )
 """From top to bottom. Each folder or file imports only from lower layers."""
 
@@ -36,8 +36,9 @@ REGISTRY = ("__init__", "catalog", "registry")
 
 def layer(parts: Sequence[str]) -> str:
     """Return the layer of a module, given the parts of its name below the package."""
-    is_topic = parts[0] == "patches" and len(parts) > 1 and parts[1] not in REGISTRY
-    return "patches/*" if is_topic else parts[0]
+    if parts[0] == "patches" and len(parts) > 1 and parts[1] not in REGISTRY:
+        return "patches/*"
+    return subfolder if (subfolder := "/".join(parts[:2])) in DEPTHS else parts[0]
 
 
 def layer_of(path: Path) -> str:
@@ -58,7 +59,7 @@ def imported(path: Path) -> Iterator[str]:
 
 
 def test_each_folder_has_a_layer() -> None:
-    layers = {layer_of(path) for path in PACKAGE.rglob("*.py")} - {"__init__"}
+    layers = {layer_of(path) for path in PACKAGE.rglob("*.py")} - {"__init__", "head"}
     assert layers == DEPTHS.keys(), "give it a layer in LAYERS, and a row in docs/architecture.md"
 
 

@@ -26,12 +26,12 @@ from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.openapi import build_control_openapi
 from elastic_daemon.cli import main, make_parser
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.process.state_files import load_barred, load_target
+from elastic_daemon.node.runtime.state_files import load_barred, load_target
+from elastic_daemon.node.watchdog.routes import build_watchdog_app
 from elastic_daemon.settings.resolve import from_environment
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import NON_SETTING_ENV_VARS
 from elastic_daemon.settings.toml_file import from_toml
-from elastic_daemon.watchdog_link.routes import build_watchdog_app
 from tests.support.documents import ROOT
 from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
 from tests.unit.project.test_units import environment, make

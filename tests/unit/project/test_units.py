@@ -15,12 +15,12 @@ import pytest
 
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.master.systemd_shim import EXIT_DETACHED
-from elastic_daemon.master.systemd_unit import KILL_MODE_PROCESS
+from elastic_daemon.head.master.systemd_shim import EXIT_DETACHED
+from elastic_daemon.head.master.systemd_unit import KILL_MODE_PROCESS
+from elastic_daemon.head.supervisor.systemd import EXIT_TIMEOUT_S
 from elastic_daemon.settings.reference import reloadable_settings
 from elastic_daemon.settings.schema import Device, Settings
 from elastic_daemon.settings.sources import CONFIG_ENV_VAR, load_settings
-from elastic_daemon.supervisor.systemd import EXIT_TIMEOUT_S
 from tests.support.documents import ROOT
 from tests.support.tools import require
 from tests.unit.cli.test_help import parse_command

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from elastic_daemon.controller.placement import minimum_ranks, slots_per_rank
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.placement import minimum_ranks, slots_per_rank
 from elastic_daemon.settings.reference import config_entries, to_toml
 from elastic_daemon.settings.schema import FOREVER_S, AutoscaleMode, Settings
 from elastic_daemon.settings.sources import SettingsSources

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.head.supervisor.reload import diff_settings
+from elastic_daemon.head.supervisor.start_policy import make_configure_request, make_startup_config
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
-from elastic_daemon.supervisor.reload import diff_settings
-from elastic_daemon.supervisor.start_policy import make_configure_request, make_startup_config
 from elastic_daemon.wire.zygote_messages import ModelInfo
 
 

@@ -10,9 +10,9 @@ from prometheus_client import CollectorRegistry
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import RankState
+from elastic_daemon.head.supervisor.process import Supervisor
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
-from elastic_daemon.supervisor.process import Supervisor
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.integrity import NON_FINITE_EVENT_INTERVAL_S, IntegrityMetrics, NonFiniteLog
 from elastic_daemon.wire.frontend_messages import FrontendStats

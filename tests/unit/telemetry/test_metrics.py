@@ -26,7 +26,7 @@ from elastic_daemon.controller.protocol import (
     RequestCounts,
     ScaleCommand,
 )
-from elastic_daemon.supervisor.frontend_link import FrontendLink
+from elastic_daemon.head.supervisor.frontend_link import FrontendLink
 from elastic_daemon.telemetry import exposition
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics, TokenGapTracker, monitor_loop_lag
@@ -247,7 +247,7 @@ async def test_totals_agree_with_the_metrics() -> None:
 @pytest.mark.long
 def test_multiproc_dir_variable_is_ignored(tmp_path: Path) -> None:
     """gunicorn users set this machine-wide. prometheus_client would write there, and fail if it is missing."""
-    code = "import elastic_daemon.cli; from elastic_daemon.supervisor.process import Metrics; Metrics().refused.inc(2)"
+    code = "import elastic_daemon.cli; from elastic_daemon.telemetry.metrics import Metrics; Metrics().refused.inc(2)"
     for name, directory in (("PROMETHEUS_MULTIPROC_DIR", tmp_path), ("prometheus_multiproc_dir", tmp_path / "missing")):
         subprocess.run([sys.executable, "-c", code], env={**os.environ, name: str(directory)}, check=True)
     assert not list(tmp_path.iterdir())

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.model_size import file_identity
+from elastic_daemon.checkpoint import file_identity
 from elastic_daemon.vllm_compat.checkpoint.identity import (
     CheckpointChangedError,
     CheckpointIdentity,

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from elastic_daemon.node.watchdog.process import WatchdogProcess
 from elastic_daemon.settings.schema import WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.watchdog_link.process import WatchdogProcess
 from tests.unit.watchdog.test_delivery import until
 from watchdog.bindings import Binding, Bindings
 from watchdog.heartbeat import layout
@@ -53,8 +53,8 @@ async def test_daemon_reports_unreadable_heartbeat_page(
         service._heartbeats.observe(service._tracker.bindings, service._tracker, time.monotonic())
         service._write_status(service._build_status())
 
-    monkeypatch.setattr("elastic_daemon.watchdog_link.process.ERROR_DEBOUNCE_S", 0.0)
-    monkeypatch.setattr("elastic_daemon.watchdog_link.process.POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr("elastic_daemon.node.watchdog.process.ERROR_DEBOUNCE_S", 0.0)
+    monkeypatch.setattr("elastic_daemon.node.watchdog.process.POLL_INTERVAL_S", 0.01)
     service = WatchdogService(WatchdogSettings(tmp_path, tmp_path, load_signal_table()))
     service._apply_bindings(Bindings(1, (Binding(0, 1, heartbeat=page_path(tmp_path, 1)),)))
     observe()

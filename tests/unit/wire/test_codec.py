@@ -10,8 +10,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.head_failover import ReplicatedState
-from elastic_daemon.placement import Placement, SlotLoad, Source
+from elastic_daemon.controller.nodes.head_failover import ReplicatedState
+from elastic_daemon.controller.placement import Placement, SlotLoad, Source
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.wire import frontend_messages as f

@@ -24,11 +24,11 @@ from torch.distributed import TCPStore
 from vllm import forward_context
 
 from elastic_daemon.errors import PeerLost
+from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
 from elastic_daemon.rank.distributed import socket_mesh
 from elastic_daemon.rank.distributed.epoch_groups import EpochGroup, EpochGroups
 from elastic_daemon.rank.distributed.host_group import HostConnections, find_peer_lost
 from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage, NullHeartbeatPage, open_heartbeat_page
-from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 
 SPAWN = multiprocessing.get_context("forkserver")
 # Preload these, or each process would spend seconds importing them.

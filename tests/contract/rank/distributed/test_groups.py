@@ -16,7 +16,8 @@ import torch
 from torch.distributed import AllreduceOptions, DistNetworkError, DistStoreError, HashStore, ReduceOp, TCPStore
 
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.multinode.handshakes import MAX_PENDING
+from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.node.handshakes import MAX_PENDING
 from elastic_daemon.rank.distributed import epoch_groups
 from elastic_daemon.rank.distributed.host_group import HostConnections, HostProcessGroup, find_peer_lost
 from elastic_daemon.rank.distributed.interruptible import always_false
@@ -24,7 +25,6 @@ from elastic_daemon.rank.distributed.socket_mesh import RANK_STRUCT, TOKEN_BYTES
 from elastic_daemon.rank.distributed.store_client import connect_store
 from elastic_daemon.rank.distributed.tp_groups import TPConnections, TPExpertCommunicator, TPShard
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
-from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from tests.contract.rank.distributed.group_ranks import (
     RENDEZVOUS_TIMEOUT_S,
     RankProcess,

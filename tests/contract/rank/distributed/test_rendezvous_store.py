@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch.distributed import DistStoreError, PrefixStore, ProcessGroupGloo, TCPStore
 
+from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.head.supervisor.store_protocol import INTEGER, MAGIC, Query
 from elastic_daemon.rank.distributed.store_client import connect_store
-from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
-from elastic_daemon.supervisor.store_protocol import INTEGER, MAGIC, Query
 from tests.support.strangers import connect_as_another_user, is_closed
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]

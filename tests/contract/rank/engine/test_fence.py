@@ -16,9 +16,9 @@ import pytest
 from vllm.v1.engine.core import DPEngineCoreProc
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.placement import Placement
 from elastic_daemon.errors import ElasticError, Fenced, PeerLost, WeightsChanged
-from elastic_daemon.placement import Placement
-from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.engine.core import ElasticEngineCore, ElasticFaultSentinel
 from elastic_daemon.rank.heartbeat.reporter import DummyStepTracker
 from elastic_daemon.wire.rank_messages import Call

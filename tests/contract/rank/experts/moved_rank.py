@@ -18,9 +18,9 @@ from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedE
 from vllm.platforms import current_platform
 from vllm.v1.engine.core import EngineCore
 
+from elastic_daemon.controller.placement import initial
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches import cpu
-from elastic_daemon.placement import initial
 from elastic_daemon.rank.experts import kernel_view
 from elastic_daemon.rank.experts.verify import LocalExperts, _is_close, _run_expert, verify_experts
 from elastic_daemon.rank.worker.base import get_driver_worker

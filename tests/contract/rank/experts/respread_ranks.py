@@ -12,8 +12,8 @@ from vllm.distributed import parallel_state
 from vllm.distributed.eplb.eplb_state import EplbModelState
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.placement import IntArray, Placement
 from elastic_daemon.errors import PeerLost, WeightsChanged
-from elastic_daemon.placement import IntArray, Placement
 from elastic_daemon.rank.distributed.expert_transfer import ExpertTransfer
 from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks
 from elastic_daemon.rank.experts.eplb import ElasticEplbState

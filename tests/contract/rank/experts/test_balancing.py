@@ -7,8 +7,8 @@ import pytest
 import torch
 from vllm.config import EPLBConfig, ParallelConfig
 
-from elastic_daemon.placement import balancedness, initial, missing
-from elastic_daemon.placement.model import placement_from_table
+from elastic_daemon.controller.placement import balancedness, initial, missing
+from elastic_daemon.controller.placement.model import placement_from_table
 from elastic_daemon.rank.experts import eplb
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]

@@ -17,8 +17,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.checkpoint import host_copy_files
-from elastic_daemon.checkpoint.host_copy_files import (
+from elastic_daemon.errors import HostCopyUnusable
+from elastic_daemon.node.expert_copies import files as host_copy_files
+from elastic_daemon.node.expert_copies.files import (
     ALIGNMENT,
     MAGIC,
     VERSION,
@@ -28,7 +29,6 @@ from elastic_daemon.checkpoint.host_copy_files import (
     hash_checksums,
     unpack_weights,
 )
-from elastic_daemon.errors import HostCopyUnusable
 
 pytestmark = pytest.mark.usefixtures("empty_disk")
 

@@ -227,7 +227,7 @@ def test_slow_batch_starts_readahead_of_uncached_rest(prepare, monkeypatch, thre
     requested = []
     for name, value in {"BATCH_BYTES": 1, "COLD_READ_THRESHOLD_S": threshold_s, "read_ahead": requested.extend}.items():
         monkeypatch.setattr(direct_load, name, value)
-    monkeypatch.setattr("elastic_daemon.model_size.safetensors_io._is_cached", lambda _: in_cache)
+    monkeypatch.setattr("elastic_daemon.checkpoint.safetensors_io._is_cached", lambda _: in_cache)
     slots, loader = prepare()
     assert load_with_plans(slots, loader) == LOST
     assert requested == [extent for target in rest for extent in slots.locate(target).values()]
@@ -238,7 +238,7 @@ def test_loader_path_reads_ahead_immediately(prepare, monkeypatch, in_cache, exp
     slots, _ = prepare()
     requested = []
     monkeypatch.setattr("elastic_daemon.rank.experts.slots.read_ahead", requested.extend)
-    monkeypatch.setattr("elastic_daemon.model_size.safetensors_io._is_cached", lambda _: in_cache)
+    monkeypatch.setattr("elastic_daemon.checkpoint.safetensors_io._is_cached", lambda _: in_cache)
     assert slots.load(LOST) == len(LOST) * slots.expert_bytes
     assert requested == [extent for target in expected for extent in slots.locate(target).values()]
 

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import save_file
 from vllm.config.load import LoadConfig
 
-from elastic_daemon.model_size.safetensors_io import READ_AHEAD_BYTES, Extent, read_ahead, uncached_extents
+from elastic_daemon.checkpoint.safetensors_io import READ_AHEAD_BYTES, Extent, read_ahead, uncached_extents
 from elastic_daemon.rank.experts.checkpoint import CheckpointExpertReader, ExpertTensorIndex
 from watchdog.system import linux
 

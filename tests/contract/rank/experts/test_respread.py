@@ -15,7 +15,7 @@ from vllm.config import ParallelConfig
 from vllm.distributed.eplb.eplb_state import EplbModelState
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.placement import Placement, initial
+from elastic_daemon.controller.placement import Placement, initial
 from elastic_daemon.rank.experts import eplb
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.slots import SlotAssignment

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts.respread import NO_PLAN, MoveResult, Respreader, RespreadPlan
 from elastic_daemon.wire.rank_messages import FromRank
 

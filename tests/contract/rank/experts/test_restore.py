@@ -13,10 +13,10 @@ import pytest
 import torch
 from structlog.testing import capture_logs
 
-from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.placement import EMPTY, SlotLoad, Source
 from elastic_daemon.errors import WeightsChanged
-from elastic_daemon.placement import EMPTY, SlotLoad, Source
+from elastic_daemon.node.expert_copies.files import HostCopies
 from elastic_daemon.rank.experts import host_copies, restore
 from elastic_daemon.rank.experts.direct_load import DirectLoader, StagingReader
 from elastic_daemon.rank.experts.host_copies import HostCopyWriter

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elastic_daemon.checkpoint.host_copy_files import DIGEST_MISMATCH, HostCopies
-from elastic_daemon.model_size.safetensors_io import Extent
+from elastic_daemon.checkpoint.safetensors_io import Extent
+from elastic_daemon.node.expert_copies.files import DIGEST_MISMATCH, HostCopies
 from elastic_daemon.rank.experts import direct_load
 from elastic_daemon.rank.experts.direct_load import EXTENT_ALIGNMENT, StagingReader
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from elastic_daemon.controller.audit_vote import audits_agree
+from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.rank.integrity.audit import EXPERT_TOKENS, EXPERT_TOLERANCES, ArithmeticAudit, summarize
 from tests.support import fork_server
 

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 
-from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.distributed.store_client import connect_store
 from elastic_daemon.rank.experts import initial_load
 from elastic_daemon.rank.lora import manager

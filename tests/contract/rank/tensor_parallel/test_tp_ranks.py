@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from vllm.config import CUDAGraphMode
 
-from elastic_daemon.controller.audit_vote import audits_agree
+from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.tensor_parallel import (

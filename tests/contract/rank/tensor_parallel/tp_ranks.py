@@ -42,14 +42,14 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from bench.gpu.formats.generate import CPU_MLA_BACKEND, DEVICE, patch_stock_for_cpu, tokens_with_logprobs
 from bench.gpu.formats.integrity import IntegrityChecks
-from elastic_daemon.placement import Placement, initial
-from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.controller.placement import Placement, initial
+from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import find_peer_lost
 from elastic_daemon.rank.distributed.store_client import connect_store
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from elastic_daemon.vllm_compat.config.build import _avoid_cuda_init, build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan

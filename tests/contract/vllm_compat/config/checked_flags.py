@@ -9,7 +9,7 @@ import json
 import os
 import sys
 
-from elastic_daemon.process.launcher import child_environment
+from elastic_daemon.node.processes.launcher import child_environment
 
 if __name__ == "__main__":
     os.environ.update(child_environment())

@@ -10,12 +10,12 @@ from itertools import count
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool, gpu_node, gpu_uuid
 from elastic_daemon.controller.controller import Controller
-from elastic_daemon.controller.gpu_pool import GpuPool, gpu_node, gpu_uuid
 from elastic_daemon.controller.membership import Status
+from elastic_daemon.controller.placement import slots_per_rank
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import slots_per_rank
 from tests.unit.controller.simulation.faults import HORIZON, Faults
 from tests.unit.controller.simulation.invariants import Process
 from tests.unit.controller.simulation.serving import Serving

@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.doubted_steps import first_step, may_read
-from elastic_daemon.controller.gpu_pool import REASON_CORRUPT_DATA, REASON_WRONG_ARITHMETIC, gpu_uuid
+from elastic_daemon.controller.capacity.gpu_pool import REASON_CORRUPT_DATA, REASON_WRONG_ARITHMETIC, gpu_uuid
+from elastic_daemon.controller.integrity.doubted_steps import first_step, may_read
+from elastic_daemon.controller.placement import EMPTY, SlotLoad
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import EMPTY, SlotLoad
 from tests.unit.controller.simulation.cluster import FaultyCluster
 from tests.unit.controller.simulation.faults import HORIZON
 from tests.unit.controller.simulation.invariants import Process

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import gpu_node
+from elastic_daemon.controller.capacity.gpu_pool import gpu_node
 from tests.unit.controller.simulation.invariants import OUTAGE, REBOOT, Process
 
 if TYPE_CHECKING:
@@ -174,7 +174,7 @@ class Faults:
                 p.ScaleCommand(f"op-{world.num_commands}", target, retire, timeout_s, world.num_commands % 3 == 0)
             )
         else:
-            action = rng.choice(list(p.RankAction))
+            action = rng.choice(list(p.RankOperation))
             world.dispatch(
                 p.RankCommand(f"op-{world.num_commands}", rng.randrange(policy.target + 1), action, timeout_s)
             )

@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool, gpu_node
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.gpu_pool import GpuPool, gpu_node
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.placement import Placement, SlotLoad, Source
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import Placement, SlotLoad, Source
 from tests.unit.controller.simulation.poison import Poison
 
 REBOOT = "reboot"
@@ -224,7 +224,7 @@ class InvariantChecker:
 
     def check_snapshot(self, action: p.Action) -> None:
         """Check that the saved snapshot already reflects the action."""
-        snapshot = action.legacy if isinstance(action, p.SaveSnapshot) else self.snapshot
+        snapshot = action.snapshot if isinstance(action, p.SaveSnapshot) else self.snapshot
         assert snapshot is not None, "no snapshot has been saved"
         match action:
             case p.StartRank():

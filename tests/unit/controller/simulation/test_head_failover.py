@@ -15,10 +15,11 @@ from dataclasses import dataclass, field
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool, gpu_node
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
-from elastic_daemon.controller.gpu_pool import GpuPool, gpu_node
-from elastic_daemon.controller.head_failover import (
+from elastic_daemon.controller.membership import Status
+from elastic_daemon.controller.nodes.head_failover import (
     Follower,
     HeadInfo,
     NodeReport,
@@ -26,9 +27,8 @@ from elastic_daemon.controller.head_failover import (
     make_portable,
     plan_adoption,
 )
-from elastic_daemon.controller.membership import Status
+from elastic_daemon.controller.placement import initial, slots_per_rank
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.placement import initial, slots_per_rank
 
 SCHEDULES = int(os.environ.get("SIM_SCHEDULES", "1000")) // 8
 EXPERTS = 6

@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.placement import Source, single_copies
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import Source, single_copies
 from tests.unit.controller.simulation import world as simulation
 from tests.unit.controller.simulation.cluster import FaultyCluster, Pod
 from tests.unit.controller.simulation.faults import HORIZON

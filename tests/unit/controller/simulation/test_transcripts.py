@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from tests.unit.controller.driver import POLICY
 from tests.unit.controller.simulation.transcript import Transcript
 

@@ -15,12 +15,12 @@ from functools import cache
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.controller import Controller
-from elastic_daemon.controller.gpu_pool import GpuPool
+from elastic_daemon.controller.experts.respread import plan_respread
+from elastic_daemon.controller.placement import EMPTY, Placement, initial, slots_per_rank
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.respread import plan_respread
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import EMPTY, Placement, initial, slots_per_rank
 from elastic_daemon.wire.rank_messages import RankAction
 from tests.unit.controller.simulation.failover import Supervisors
 from tests.unit.controller.simulation.faults import HORIZON, Faults
@@ -204,7 +204,7 @@ class World(InvariantChecker):
             match action:
                 case p.SaveSnapshot():
                     assert action is actions[0], "the snapshot must precede all other actions"
-                    self.snapshot = action.legacy
+                    self.snapshot = action.snapshot
                 case p.StoreBarred():
                     self.barred = action.barred
                 case p.StartRank():

@@ -52,7 +52,7 @@ print(default_runtime_dir().parent)
 def test_runtime_dir_is_recreated_after_deletion(tmp_path: Path, replacement: str) -> None:
     code = f"""
 import pathlib, shutil
-from elastic_daemon.process.runtime_dir import RuntimeDir
+from elastic_daemon.node.runtime.directory import RuntimeDir
 path = pathlib.Path({str(tmp_path / "run")!r})
 directory = RuntimeDir(path)
 directory.initialize()

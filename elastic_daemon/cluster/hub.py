@@ -1,0 +1,196 @@
+"""The hub, a process on the head node that relays connections from worker nodes to local sockets.
+
+It is separate from the supervisor, so that remote ranks keep serving during a supervisor failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from elastic_daemon.cluster.client_proxy import CLIENT_OPEN_TIMEOUT_S, ClientProxyPool
+from elastic_daemon.cluster.relay import (
+    ConnectionActivity,
+    StreamPair,
+    accept_forever,
+    enable_keepalive,
+    relay,
+    wait_readable,
+)
+from elastic_daemon.cluster.supervised_child import SupervisedChild
+from elastic_daemon.controller.nodes.head_failover import HeadInfo
+from elastic_daemon.node.runtime.directory import STORE_FILE
+from elastic_daemon.wire.codec import encode
+from elastic_daemon.wire.node_messages import CLIENT_MARKER, OPEN_ACK, OPEN_DECODER, Endpoint
+
+Address = tuple[str, int]
+
+OPEN_TIMEOUT_S = 5.0  # for a peer to name its endpoint
+MAX_UNKNOWN_PEERS: Final = 4096  # each TLS handshake has a buffer of 256 KiB
+HUB_HANG_TIMEOUT_S: Final = 12.0
+"""Killing the hub costs all worker nodes their ranks. By this time they have been given up, unless they are needed."""
+
+
+def write_head_file(scratch: Path, store: Address, head: HeadInfo) -> None:
+    """Tell the hub the store's address and this head's identity. Until then it accepts no worker node.
+
+    The file is overwritten in place, because a full file system might not return space that was freed.
+    """
+    with open(os.open(scratch / STORE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
+        file.write(msgspec.json.encode((store, head)).ljust(256))
+
+
+def read_head_file(scratch: Path) -> tuple[Address, HeadInfo]:
+    """Raises OSError or ValueError if no supervisor has written the file."""
+    return msgspec.json.decode((scratch / STORE_FILE).read_bytes(), type=tuple[Address, HeadInfo])
+
+
+class UnknownPeers:
+    """Limits the connections that have yet to authenticate, so that strangers cannot use up a process's descriptors."""
+
+    def __init__(self) -> None:
+        self._limit = min(resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4, MAX_UNKNOWN_PEERS)
+        self._deadlines: dict[str, dict[asyncio.Timeout, None]] = {}  # by address, oldest first
+        self._count = 0
+
+    @contextlib.asynccontextmanager
+    async def admit(self, connection: socket.socket, timeout_s: float) -> AsyncIterator[None]:
+        """Like `asyncio.timeout`, but at the limit the oldest block of the busiest address times out at once."""
+        address = ""
+        with contextlib.suppress(OSError):  # already reset
+            address = connection.getpeername()[0]
+        if self._count >= self._limit:
+            busiest, deadlines = max(self._deadlines.items(), key=lambda item: len(item[1]))
+            self._remove(busiest, oldest := next(iter(deadlines)))
+            if not oldest.expired():
+                oldest.reschedule(0)
+        async with asyncio.timeout(timeout_s) as deadline:
+            self._deadlines.setdefault(address, {})[deadline] = None
+            self._count += 1
+            try:
+                yield
+            finally:
+                self._remove(address, deadline)
+
+    def _remove(self, address: str, deadline: asyncio.Timeout) -> None:
+        if deadline in (deadlines := self._deadlines.get(address, {})):
+            del deadlines[deadline]
+            self._count -= 1
+            if not deadlines:
+                del self._deadlines[address]
+
+
+class Hub:
+    def __init__(self, runtime_dir: Path, context: ssl.SSLContext, public_address: Address) -> None:
+        self._runtime_dir = runtime_dir
+        self._context = context
+        self._public_address = public_address
+        self._unknown = UnknownPeers()
+        self.proxy_pool = ClientProxyPool(partial(self._proxy_connection, CLIENT_OPEN_TIMEOUT_S))
+
+    async def serve(self, listener: socket.socket) -> None:
+        await accept_forever(listener, self._on_connection)
+
+    async def _on_connection(self, connection: socket.socket) -> None:
+        try:
+            async with self._unknown.admit(connection, OPEN_TIMEOUT_S):
+                await wait_readable(connection)
+            if is_client := connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == CLIENT_MARKER:
+                connection.recv(1)
+        except OSError:  # includes TimeoutError
+            return connection.close()
+        if is_client:
+            await self.proxy_pool.submit(connection)
+        else:
+            await self._proxy_connection(OPEN_TIMEOUT_S, connection, ConnectionActivity())
+
+    async def _proxy_connection(
+        self, open_timeout_s: float, connection: socket.socket, activity: ConnectionActivity
+    ) -> None:
+        # If the endpoint is down or the peer is not one of our nodes, close the connection without a response.
+        with contextlib.ExitStack() as stack, contextlib.suppress(OSError, ValueError):
+            started_at = asyncio.get_running_loop().time()
+            async with self._unknown.admit(connection, open_timeout_s):
+                peer = await StreamPair.from_accepted(connection, self._context)
+                stack.callback(peer.close)
+            async with asyncio.timeout_at(started_at + open_timeout_s):
+                enable_keepalive(peer.writer)
+                if (request := OPEN_DECODER.decode(await peer.reader.readline())) is None:
+                    return
+                store, head = read_head_file(self._runtime_dir / "scratch")
+                if request.place == "head":
+                    return peer.writer.write(OPEN_ACK + encode(head))
+                if request.head not in ("", head.id):
+                    return
+                local = await self._connect_endpoint(request.place, store)
+            peer.writer.write(OPEN_ACK)
+            await relay(local, peer, activity)
+
+    async def _connect_endpoint(self, endpoint: Endpoint, store: Address) -> StreamPair:
+        if endpoint == "store":
+            return StreamPair(*await asyncio.open_connection(*store))
+        if endpoint == "clients":
+            return StreamPair(*await asyncio.open_connection(*local_client_address(self._public_address)))
+        return StreamPair(*await asyncio.open_unix_connection(str(self._runtime_dir / f"{endpoint}.sock")))
+
+
+def local_client_address(public_address: Address) -> Address:
+    """Return the address at which the head node reaches its own public port.
+
+    Raises ConnectionRefusedError for a loopback address, because the daemon trusts its clients there as local users.
+    """
+    host, port = public_address
+    address = ip_address(host)
+    if address.is_loopback:
+        raise ConnectionRefusedError("the head node only listens on loopback")
+    return ("127.0.0.1" if address.version == 4 else "::1") if address.is_unspecified else host, port
+
+
+@dataclass(frozen=True)
+class NodeListener:
+    """The head node's listening socket for worker nodes."""
+
+    listener: socket.socket
+    context: ssl.SSLContext
+    interface: str  # the network interface for collectives between nodes
+
+
+class HubProcess:
+    """The master process's handle on the hub, which restarts it after a crash or hang."""
+
+    def __init__(self, node_listener: NodeListener, public_address: Address) -> None:
+        self._node_listener = node_listener
+        self._public_address = public_address
+        self._process = SupervisedChild("hub", HUB_HANG_TIMEOUT_S)
+
+    @property
+    def pid(self) -> int:
+        """The hub's pid, or 0 if it is not running."""
+        return self._process.pid
+
+    def start(self, runtime_dir: Path) -> None:
+        """Fork the hub. Raises OSError."""
+        hub = Hub(runtime_dir, self._node_listener.context, self._public_address)
+        self._process.start(lambda: hub.serve(self._node_listener.listener), setup=hub.proxy_pool.start)
+
+    def poll(self, runtime_dir: Path, now: float) -> None:
+        """Restart the hub if needed. Call this at least every HANG_POLL_INTERVAL_S."""
+        self._process.poll(now)
+        if not self.pid:
+            with contextlib.suppress(OSError):  # out of memory or processes; the next poll retries
+                self.start(runtime_dir)
+
+    def kill(self) -> None:
+        self._process.kill()

@@ -1,0 +1,1 @@
+"""Which rank holds which expert, and the moves of experts while the group serves."""

@@ -1,0 +1,1 @@
+"""Integrity checks of the group, and recovery from corruption."""

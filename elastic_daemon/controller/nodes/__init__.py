@@ -1,0 +1,1 @@
+"""Decisions about nodes: admission, timeouts, drains, readiness, replacement and head failover."""

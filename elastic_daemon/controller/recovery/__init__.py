@@ -1,0 +1,1 @@
+"""Recovery: fence, regroup and resume, after a fault or a supervisor failover."""

@@ -1,0 +1,93 @@
+"""Warns when the checkpoint changes or disappears. Serving ranks do not read it, so only a recovery would notice."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import structlog
+
+from elastic_daemon.checkpoint.file_identity import (
+    FileIdentities,
+    describe_mismatch,
+    describe_read_error,
+    identify_files,
+    mtime_fix_commands,
+)
+from elastic_daemon.concurrency import run_in_daemon_thread
+from elastic_daemon.wire.zygote_messages import ModelInfo
+from watchdog.system.threads import disable_blocking_vfork
+
+log = structlog.get_logger(__name__)
+
+CHECK_INTERVAL_S = 60.0
+CHECK_TIMEOUT_S = 60.0
+
+
+def wait_for_storage(directory: str | Path) -> None:
+    """Block until a child process can list `directory`. Call this before a thread accesses it.
+
+    A thread that waits for a FUSE server cannot be killed, so its process would never exit and no failover would
+    start. A thread that waits for a child process can be killed.
+    """
+    disable_blocking_vfork()
+    devnull = subprocess.DEVNULL
+    with contextlib.suppress(OSError):  # cannot fork, or no `ls`: continue, since storage rarely hangs
+        subprocess.call(("ls", "-nL", "--", directory), stdin=devnull, stdout=devnull, stderr=devnull)
+
+
+class CheckpointMonitor:
+    """Checks the checkpoint on this node. It opens only files whose size or modification time has changed."""
+
+    def __init__(self, model_info: ModelInfo) -> None:
+        self.model_info = model_info
+        self._last_files = model_info.files
+        self._logged_error: str | None = None
+        self._mtime_fixes: dict[str, str] = {}
+
+    async def check(self, timeout_s: float = CHECK_TIMEOUT_S) -> None:
+        """Check once. Hung storage is logged after `timeout_s` but still awaited, so that it blocks only one thread."""
+        directory, expected = self.model_info.directory, self.model_info.files
+        timeout_error = f"the checkpoint cannot be read: {directory}: no response for {timeout_s:g} s"
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._log_status, timeout_error)
+        try:
+            self._last_files = await run_in_daemon_thread(self._scan_files)
+        except OSError as error:
+            return self._log_status(describe_read_error(directory, error))
+        finally:
+            timer.cancel()
+        self._log_status(describe_mismatch(directory, expected, self._last_files))
+        logged, self._mtime_fixes = self._mtime_fixes, mtime_fix_commands(directory, expected, self._last_files)
+        for name in sorted(self._mtime_fixes.keys() - logged.keys()):
+            log.warning("checkpoint_date_changed", file=name, if_same_bytes=self._mtime_fixes[name])
+
+    def _scan_files(self) -> FileIdentities:
+        wait_for_storage(self.model_info.directory)
+        if not self.model_info.files:  # a Hub snapshot is named after its commit, so it only has to exist
+            os.listdir(self.model_info.directory)
+            return {}
+        return identify_files(self.model_info.directory, known=self._last_files)
+
+    def _log_status(self, error: str | None) -> None:
+        if error is None and self._logged_error is not None:
+            log.info("checkpoint_usable")
+        elif error != self._logged_error:
+            log.warning("checkpoint_unusable", reason=error, hint="a recovery or rank start that reads it would fail")
+        self._logged_error = error
+
+
+async def watch_checkpoint(
+    get_model_info: Callable[[], ModelInfo | None], interval_s: float = CHECK_INTERVAL_S
+) -> None:
+    """Periodically check this node's current checkpoint, until cancelled."""
+    monitor: CheckpointMonitor | None = None
+    while True:
+        await asyncio.sleep(interval_s)
+        if (model_info := get_model_info()) is not None and model_info.directory:
+            if monitor is None or monitor.model_info is not model_info:
+                monitor = CheckpointMonitor(model_info)
+            await monitor.check()

@@ -1,0 +1,1 @@
+"""Starting, watching and reaping the processes of a node."""

@@ -1,0 +1,1 @@
+"""The files and shared memory of a running daemon, and the state files that outlive it."""

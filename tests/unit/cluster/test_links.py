@@ -1,0 +1,451 @@
+"""Connections between nodes: authentication, relaying, client ports, and telling a broken link from a clean end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import os
+import shutil
+import socket
+import ssl
+import struct
+import subprocess
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import structlog
+
+from elastic_daemon.api.listeners import bind_listener
+from elastic_daemon.cli.commands import agent
+from elastic_daemon.cluster import client_proxy
+from elastic_daemon.cluster.client_proxy import ClientPorts
+from elastic_daemon.cluster.head_monitor import HeadMonitor
+from elastic_daemon.cluster.hub import Hub, local_client_address, read_head_file, write_head_file
+from elastic_daemon.cluster.rank_proxy import HANDSHAKE_TIMEOUT_MESSAGE, HeadAddress, RankProxy, connect_to_head
+from elastic_daemon.cluster.relay import IDLE_AFTER_S, StreamPair, enable_keepalive
+from elastic_daemon.cluster.tls import KEYGEN_COMMAND, load_client_context, load_server_context
+from elastic_daemon.controller.nodes.head_failover import HeadInfo
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.head.supervisor.nodes import ESSENTIAL_NODE_TIMEOUT_S
+from elastic_daemon.node.network import find_interface, get_source_address
+from elastic_daemon.node.runtime.directory import RuntimeDir
+from tests.support import tools
+from tests.support.certificates import make_hosts_key
+from tests.support.documents import ROOT
+from tests.support.strangers import connect_as_another_user, is_closed
+from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
+
+PAYLOAD_BYTES = 5 << 20
+SO_ATTACH_FILTER = 26
+HEAD = HeadInfo("first", "lease", 1)
+
+
+@pytest.fixture(scope="module")
+def key(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return make_hosts_key(tmp_path_factory.mktemp("key") / "hosts.pem")
+
+
+class Cluster:
+    """A head node with an echo server on each socket, and a worker node."""
+
+    def __init__(self, head_dir: Path, worker_dir: Path, key: Path, foreign: Path | None = None) -> None:
+        self.head_dir, self.worker_dir = head_dir, RuntimeDir(worker_dir)
+        self.worker_dir.initialize()
+        self.key, self.foreign = key, foreign or key
+        self.writers: list[asyncio.StreamWriter] = []
+        self.public = "0.0.0.0", 0
+
+    async def __aenter__(self) -> Cluster:
+        (self.head_dir / "scratch").mkdir(parents=True)
+        self.echo = await asyncio.start_unix_server(self._echo, str(self.head_dir / "input.sock"))
+        store = await asyncio.start_server(self._echo, "127.0.0.1", 0)
+        client_socket = await asyncio.start_server(self._echo, self.public[0], 0)
+        self.public = client_socket.sockets[0].getsockname()
+        self.store = store.sockets[0].getsockname()
+        write_head_file(self.head_dir / "scratch", ("of.the.last.supervisor", 65535), HEAD)
+        write_head_file(self.head_dir / "scratch", self.store, HEAD)
+        listener = socket.create_server(("127.0.0.1", 0))
+        port = listener.getsockname()[1]
+        self.hub = asyncio.create_task(Hub(self.head_dir, load_server_context(self.key), self.public).serve(listener))
+        self.proxy = RankProxy(HeadAddress("127.0.0.1", port), load_client_context(self.foreign))
+        self.proxy.follow(HEAD.id, "127.0.0.1")
+        self.proxy.admit_ranks(HEAD.id)
+        self.connect_clients = partial(
+            connect_to_head, HeadAddress("127.0.0.1", port), load_client_context(self.foreign), "clients"
+        )
+        await self.proxy.open(self.worker_dir)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.proxy.close()
+        self.hub.cancel()
+        self.worker_dir.close()
+
+    async def _echo(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.writers.append(writer)
+        while chunk := await reader.read(1 << 16):
+            writer.write(chunk)
+            await writer.drain()
+        writer.close()
+
+
+async def test_data_is_relayed_between_nodes(tmp_path: Path, socket_dir: Path, key: Path) -> None:
+    payload = bytes(range(256)) * (PAYLOAD_BYTES // 256)
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
+        writer.write(payload)
+        assert await reader.readexactly(len(payload)) == payload
+        _, store = await asyncio.open_connection(cluster.proxy.store_host, cluster.proxy.store_port)
+        store.close()
+        writer.close()
+
+
+async def test_worker_node_relays_only_its_own_user_to_the_store(socket_dir: Path, key: Path) -> None:
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        address = cluster.proxy.store_host, cluster.proxy.store_port
+        with connect_as_another_user(address) as stranger:
+            stranger.sendall(b"x")
+            assert await asyncio.to_thread(is_closed, stranger)
+        assert not cluster.writers
+        reader, writer = await asyncio.open_connection(*address)
+        writer.write(b"x")
+        assert await reader.readexactly(1) == b"x"
+        writer.close()
+
+
+@pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"])
+async def test_strangers_displace_each_other_at_the_hub(socket_dir: Path, key: Path, monkeypatch, sent) -> None:
+    monkeypatch.setattr("elastic_daemon.cluster.hub.MAX_UNKNOWN_PEERS", 4)
+    monkeypatch.setattr("elastic_daemon.cluster.hub.OPEN_TIMEOUT_S", 600)
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        with contextlib.ExitStack() as opened:
+            strangers = [opened.enter_context(socket.create_connection(cluster.proxy._address)) for _ in range(20)]
+            for stranger in strangers:
+                stranger.sendall(sent)
+            assert await asyncio.to_thread(lambda: all(map(is_closed, strangers[:10])))
+            assert await cluster.proxy.probe() == (HEAD, "127.0.0.1")
+
+
+async def test_store_is_reachable_after_the_runtime_directory_was_removed(socket_dir: Path) -> None:
+    """Otherwise no rank of a worker node could rejoin."""
+    with contextlib.closing(RuntimeDir(socket_dir / "a")) as runtime:
+        runtime.initialize()
+        for removed in (True, False):  # the second store is the next supervisor's
+            with socket.create_server(("127.0.0.1", 0)) as store:
+                write_head_file(runtime.scratch, store.getsockname(), HEAD)
+                runtime.check()
+                if removed:
+                    shutil.rmtree(runtime.path)
+                    assert runtime.check()
+                assert read_head_file(runtime.stable_path / "scratch") == (store.getsockname(), HEAD)
+
+
+async def test_clean_close_is_not_a_broken_link(socket_dir: Path, key: Path) -> None:
+    """When the front end is replaced, ranks reconnect by themselves and must not be killed."""
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
+        writer.write(b"?")
+        assert await reader.readexactly(1) == b"?"
+        cluster.writers[0].close()
+        assert await reader.read() == b""
+        assert not cluster.proxy.cut_off
+        writer.close()
+
+
+async def open_and_echo(socket_dir: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
+    writer.write(b"?")
+    assert await reader.readexactly(1) == b"?"
+    return reader, writer
+
+
+async def break_link(cluster: Cluster, socket_dir: Path) -> None:
+    reader, writer = await open_and_echo(socket_dir)
+    for task in asyncio.all_tasks():  # like killing the hub: no end-of-stream frame is sent
+        if getattr(task.get_coro(), "__qualname__", "") == "Hub._on_connection":
+            task.cancel()
+    async with asyncio.timeout(5):
+        assert await reader.read() == b""
+        while not cluster.proxy.cut_off:
+            await asyncio.sleep(0.01)
+    writer.close()
+
+
+async def test_rank_with_a_broken_link_is_killed_if_its_head_still_lives(socket_dir: Path, key: Path) -> None:
+    """It must not reconnect meanwhile, or the front end would skip the lost tokens."""
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        await break_link(cluster, socket_dir)
+        reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
+        assert await reader.read() == b""
+        writer.close()
+        killed = asyncio.get_running_loop().create_future()
+        monitor = asyncio.create_task(HeadMonitor(cluster.proxy, killed.set_result).run())
+        assert await asyncio.wait_for(killed, 10) == os.getpid()
+        monitor.cancel()
+
+
+async def test_rank_with_a_broken_link_reaches_the_next_head_once_admitted(socket_dir: Path, key: Path) -> None:
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        await break_link(cluster, socket_dir)
+        write_head_file(cluster.head_dir / "scratch", cluster.store, second := HeadInfo("second", "lease", 2))
+        assert await cluster.proxy.probe() == (second, "127.0.0.1")
+        cluster.proxy.follow(second.id, "127.0.0.1")
+        cluster.proxy.admit_ranks(HEAD.id)  # a late join of the previous head
+        held = asyncio.create_task(open_and_echo(socket_dir))
+        assert not (await asyncio.wait([held], timeout=0.2))[0]
+        cluster.proxy.admit_ranks(second.id)
+        (await asyncio.wait_for(held, 10))[1].close()
+
+
+async def test_ranks_reach_only_the_followed_head(socket_dir: Path, key: Path) -> None:
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        established, writer = await open_and_echo(socket_dir)
+        cluster.proxy.follow("second", "127.0.0.1")  # the address still leads to the first one
+        cluster.proxy.admit_ranks("second")
+        new, new_writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
+        assert (await established.read(), await new.read()) == (b"", b"")
+        assert len(cluster.writers) == 1 and not cluster.proxy.cut_off
+        writer.close()
+        new_writer.close()
+
+
+async def test_dropped_packets_raise_the_unacked_time(socket_dir: Path, key: Path) -> None:
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        (socket_dir / "a" / "control.sock").symlink_to("input.sock")
+        reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "control.sock"))
+        writer.write(b"?")
+        await reader.readexactly(1)
+        assert cluster.proxy.unacked_s == 0
+        drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))  # BPF: return 0
+        cluster.proxy._control_socket.setsockopt(
+            socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all))
+        )
+        writer.write(b"?")
+        async with asyncio.timeout(10):
+            while cluster.proxy.unacked_s < 0.1:
+                await asyncio.sleep(0.01)
+        writer.close()
+
+
+async def test_handshake_timeout_differs_from_connect_timeout(key: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("elastic_daemon.cluster.rank_proxy.CONNECT_TIMEOUT_S", 0.0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        head = HeadAddress(*silent.getsockname())
+        with pytest.raises(ConnectionRefusedError) as unconnected:
+            await connect_to_head(head, load_client_context(key), "control")
+        connected = AsyncMock(return_value=await asyncio.open_connection(*head))
+        monkeypatch.setattr("elastic_daemon.cluster.rank_proxy.connect_by_name", connected)
+        with pytest.raises(ConnectionRefusedError) as unanswered:
+            await connect_to_head(head, load_client_context(key), "control")
+    assert isinstance(unconnected.value.__cause__, TimeoutError)
+    assert str(unconnected.value) != str(unanswered.value) == HANDSHAKE_TIMEOUT_MESSAGE
+
+
+async def test_foreign_key_is_rejected(tmp_path: Path, socket_dir: Path, key: Path) -> None:
+    foreign = make_hosts_key(tmp_path / "foreign.pem")
+    async with Cluster(socket_dir / "a", socket_dir / "b", key, foreign) as cluster:
+        reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
+        assert await reader.read() == b""
+        assert cluster.proxy.last_error
+        assert not cluster.writers
+        writer.close()
+
+
+@pytest.fixture
+def client_socket() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with bind_listener("127.0.0.1", port, listen=False) as bound:
+        yield bound
+
+
+async def test_client_ports_relay_while_open_and_drain_on_close(
+    socket_dir: Path, key: Path, client_socket: socket.socket
+) -> None:
+    async def request() -> StreamPair:
+        client = StreamPair(*await asyncio.open_connection(*client_socket.getsockname()))
+        client.writer.write(b"?")
+        assert await client.reader.readexactly(1) == b"?"
+        return client
+
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        ports = ClientPorts((client_socket,), cluster.connect_clients, 60)
+        for _ in range(2):
+            with pytest.raises(ConnectionRefusedError):
+                await request()
+            await asyncio.gather(ports.open(), ports.open())
+            client = await request()
+            ports.stop_listening()
+        with pytest.raises(ConnectionRefusedError):
+            await request()
+        client.writer.write(b"!")
+        assert await client.reader.readexactly(1) == b"!", "existing connections continue"
+        began = time.monotonic()
+        await ports.close()
+        assert IDLE_AFTER_S / 2 < time.monotonic() - began < 30, "an idle connection is not waited for"
+        assert await client.reader.read() == b""
+        client.close()
+
+
+async def test_remote_clients_are_not_relayed_to_a_loopback_port(
+    socket_dir: Path, key: Path, client_socket: socket.socket
+) -> None:
+    assert local_client_address(("10.0.0.1", 80)) == ("10.0.0.1", 80)
+    assert local_client_address(("::", 80)) == ("::1", 80)
+    cluster = Cluster(socket_dir / "a", socket_dir / "b", key)
+    cluster.public = "127.0.0.1", 0
+    async with cluster:
+        ports = ClientPorts((client_socket,), cluster.connect_clients)
+        with structlog.testing.capture_logs() as logs:
+            opening = asyncio.create_task(ports.open())
+            async with asyncio.timeout(30):
+                while not logs:
+                    await asyncio.sleep(0.01)
+        assert [entry["event"] for entry in logs] == ["clients_refused"]
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection(*client_socket.getsockname())
+        assert not cluster.writers
+        await ports.close()
+        await opening
+
+
+async def test_ports_open_once_the_head_node_is_reachable(
+    socket_dir: Path, key: Path, client_socket: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client_proxy, "RETRY_BACKOFF_S", (0.001, 0.01))
+    errors = [ConnectionRefusedError("no answer")] * 3
+
+    async def flaky_connect() -> StreamPair:
+        if errors:
+            raise errors.pop()
+        return await cluster.connect_clients()
+
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        ports = ClientPorts((client_socket,), flaky_connect)
+        with structlog.testing.capture_logs() as logs:
+            await ports.open()
+        ports.cancel_open()
+        socket.create_connection(client_socket.getsockname()).close()
+        assert [entry["event"] for entry in logs] == ["clients_refused", "clients_admitted"]
+        await ports.close()
+
+
+async def test_port_taken_by_another_server_is_retried(
+    client_socket: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An error would make the agent and its ranks exit."""
+    monkeypatch.setattr(client_proxy, "RETRY_BACKOFF_S", (0.001, 0.01))
+    ports = ClientPorts((client_socket,), AsyncMock(return_value=Mock()))
+    await ports.open()
+    ports.stop_listening()
+    with structlog.testing.capture_logs() as logs:
+        async with asyncio.timeout(30):
+            with socket.create_server(client_socket.getsockname()):
+                opening = asyncio.create_task(ports.open())
+                while not logs and not opening.done():
+                    await asyncio.sleep(0.01)
+            await opening
+    socket.create_connection(client_socket.getsockname()).close()
+    assert [entry["event"] for entry in logs] == ["clients_refused", "clients_admitted"]
+    assert "in use" in logs[0]["reason"]
+    await ports.close()
+
+
+@pytest.mark.parametrize("cancel", [ClientPorts.cancel_open, ClientPorts.stop_listening])
+async def test_opening_can_be_cancelled_and_repeated(client_socket: socket.socket, cancel) -> None:
+    tried = asyncio.Event()
+
+    async def failing_connect() -> StreamPair:
+        tried.set()
+        raise ConnectionRefusedError("no answer")
+
+    ports = ClientPorts((client_socket,), failing_connect)
+    async with asyncio.timeout(30):
+        for _ in range(2):  # the node rejoins
+            tried.clear()
+            opening = asyncio.create_task(ports.open())
+            await tried.wait()
+            cancel(ports)
+            await opening
+    await ports.close()
+
+
+def test_unusable_key_is_refused_with_a_fix(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="openssl req"):
+        load_server_context(tmp_path / "missing.pem")
+    invalid = tmp_path / "nonsense.pem"
+    invalid.write_text("no key")
+    invalid.chmod(0o600)
+    with pytest.raises(ConfigError, match="--hosts-key") as raised:
+        load_client_context(invalid)
+    assert isinstance(raised.value.__cause__, ssl.SSLError)
+    invalid.chmod(0o644)
+    with pytest.raises(ConfigError, match="chmod 600"):
+        load_client_context(invalid)
+
+
+def test_documented_command_creates_a_key(tmp_path: Path) -> None:
+    tools.require("openssl")
+    documented = (ROOT / "docs" / "hosts.md").read_text().replace("\\\n  ", "")
+    assert KEYGEN_COMMAND in documented
+    subprocess.run(KEYGEN_COMMAND, shell=True, check=True, cwd=tmp_path, capture_output=True)
+    assert load_client_context(tmp_path / "hosts.pem").get_ca_certs()
+
+
+def test_interface_is_found_by_address() -> None:
+    assert find_interface("127.0.0.1") == "lo"
+    assert get_source_address("127.0.0.1", 1) == "127.0.0.1"
+    with pytest.raises(ConfigError, match=r"192\.0\.2\.1"):
+        find_interface("192.0.2.1")
+
+
+def test_minimum_tls_version(key: Path) -> None:
+    assert load_server_context(key).minimum_version is ssl.TLSVersion.TLSv1_3
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a file that root owns")
+def test_group_may_read_a_key_that_root_owns(key: Path, tmp_path: Path) -> None:
+    """A service or pod needs that. On a file of the daemon's own user, it would be a mistake."""
+    (shared := tmp_path / "hosts.pem").write_bytes(key.read_bytes())
+    shared.chmod(0o440)
+    load_client_context(shared)
+    os.chown(shared, 10001, -1)
+    with pytest.raises(ConfigError, match="chmod 600"):
+        load_client_context(shared)
+
+
+def test_agent_retries_a_name_but_not_a_bad_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In Kubernetes, the head node's name only resolves once its pod exists."""
+    answers = iter([socket.gaierror(socket.EAI_AGAIN, "not yet"), socket.gaierror(socket.EAI_AGAIN, "not yet")])
+
+    def get_source_address(_address: str, _port: int) -> str:
+        if (error := next(answers, None)) is not None:
+            raise error
+        return "10.0.0.2"
+
+    monkeypatch.setattr(agent, "get_source_address", get_source_address)
+    monkeypatch.setattr(agent, "RESOLVE_RETRY_S", 0.0)
+    monkeypatch.setattr(agent.signal, "signal", lambda *_: None)
+    notifications: list[dict[str, object]] = []
+    notifier = SystemdNotifier(NotifyConfig("/nowhere"), lambda **fields: notifications.append(fields))
+    assert agent._wait_for_local_address(HeadAddress("elastic-0.elastic", 7700), notifier) == "10.0.0.2"
+    assert "elastic-0.elastic: not yet" in str(notifications[0]["STATUS"])
+    answers = iter([socket.gaierror(socket.EAI_NONAME, "no such address")])
+    with pytest.raises(ConfigError, match=r"10\.0\.0\.300:7700: no such address"):
+        agent._wait_for_local_address(HeadAddress("10.0.0.300", 7700), notifier)
+
+
+def test_keepalive_outlasts_the_wait_for_an_essential_node() -> None:
+    """The kernel counts from the last packet, and only sends probes once the connection has been idle for a while."""
+    with socket.socket() as sock:
+        enable_keepalive(SimpleNamespace(get_extra_info=lambda _: sock))
+        idle_s = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+        probes_s = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL)
+        gone_s = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) / 1000
+    assert gone_s - idle_s - probes_s > ESSENTIAL_NODE_TIMEOUT_S

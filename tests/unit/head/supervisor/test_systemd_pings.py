@@ -1,0 +1,181 @@
+"""WATCHDOG=1 must come from the event loop: a process with a blocked loop and running threads sends none.
+
+The end-to-end tests cannot show this, because they stop the whole process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.controller import Controller
+from elastic_daemon.controller.membership import Status
+from elastic_daemon.head.supervisor.process import Supervisor
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.settings.sources import SettingsSources
+from watchdog.policy.signals import load_signal_table
+from watchdog.service import WatchdogService, WatchdogSettings
+from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
+
+PERIOD_S = 0.4
+"""systemd's watchdog period. Four pings are due in each."""
+BLOCKED_S = 3 * PERIOD_S
+IN_FLIGHT_S = 0.6
+"""A ping sent just before the loop blocks may be recorded this much later."""
+
+
+class FakeSystemd:
+    """Records the times of pings, as systemd would, and the ticks of another thread in this process."""
+
+    def __init__(self, path: Path) -> None:
+        self.pings: list[float] = []
+        self.beats: list[float] = []
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.bind(str(path))
+        self._socket.settimeout(0.05)
+        self._closed = threading.Event()
+        self._threads = [threading.Thread(target=self._listen), threading.Thread(target=self._beat)]
+        for thread in self._threads:
+            thread.start()
+
+    def close(self) -> None:
+        self._closed.set()
+        for thread in self._threads:
+            thread.join()
+        self._socket.close()
+
+    def _listen(self) -> None:
+        while not self._closed.is_set():
+            with suppress(TimeoutError):
+                if "WATCHDOG=1" in self._socket.recv(4096).decode().split("\n"):
+                    self.pings.append(time.monotonic())
+
+    def _beat(self) -> None:
+        while not self._closed.wait(0.01):
+            self.beats.append(time.monotonic())
+
+    async def wait_for_pings(self, pings: int) -> None:
+        """Wait for this many more pings."""
+        wanted = len(self.pings) + pings
+        async with asyncio.timeout(10):
+            while len(self.pings) < wanted:
+                await asyncio.sleep(0.01)
+
+
+@pytest.fixture
+def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeSystemd]:
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+    monkeypatch.setenv("WATCHDOG_USEC", str(int(PERIOD_S * 1e6)))
+    monkeypatch.delenv("WATCHDOG_PID", raising=False)
+    fake = FakeSystemd(tmp_path / "notify")
+    yield fake
+    fake.close()
+
+
+class Blocker:
+    """Called in each loop iteration. Blocks once after `blocks` is set."""
+
+    def __init__(self) -> None:
+        self.blocks = False
+        self.blocked: tuple[float, float] | None = None
+
+    def __call__(self, *_: Any) -> None:
+        if self.blocks and self.blocked is None:
+            self.block()
+
+    def block(self) -> None:
+        started = time.monotonic()
+        time.sleep(BLOCKED_S)
+        self.blocked = started, time.monotonic()
+
+
+class BusyController:
+    """A serving controller whose next deadline is always imminent."""
+
+    status, reason, placement = Status.OK, "", None
+
+    def describe(self) -> str:
+        return "serving"
+
+    def next_deadline(self) -> float:
+        return time.monotonic() + 0.02
+
+
+class LoopOnlySupervisor(Supervisor):
+    def __init__(self, blocker: Blocker) -> None:
+        super().__init__(Settings(), SettingsSources({}, {}))
+        self.port = 8000
+        self._systemd.notifier = SystemdNotifier(NotifyConfig.pop_from_env())
+        self._controller = cast(Controller, BusyController())
+        self._processes = SimpleNamespace(rank_pids={})
+        self._blocker = blocker
+
+    def _check_liveness(self, now: float) -> None:
+        """There is no terminal, node or front end to check."""
+
+    def dispatch_event(self, event: p.Event, at: float | None = None) -> None:
+        assert isinstance(event, p.Tick | p.Stalled)
+        if isinstance(event, p.Tick):
+            self._blocker()
+
+
+@asynccontextmanager
+async def supervisor(blocker: Blocker, _: Path) -> AsyncIterator[None]:
+    instance = LoopOnlySupervisor(blocker)
+    instance._exit = asyncio.get_running_loop().create_future()
+    task = asyncio.create_task(instance._control_loop())
+    yield
+    instance._exit.set_result(p.Exit(0, "the test is over"))
+    await asyncio.wait_for(task, 5)
+
+
+@asynccontextmanager
+async def watchdog(blocker: Blocker, tmp_path: Path) -> AsyncIterator[None]:
+    service = WatchdogService(WatchdogSettings(tmp_path / "run", tmp_path / "state", load_signal_table(None)))
+    cast(Any, service._nvml).tick = blocker  # this also keeps it from starting NVML children
+    service._nvml.has_gpu_list = True
+    task = asyncio.create_task(service._monitor_loop())
+    yield
+    task.cancel()
+    with suppress(asyncio.CancelledError):
+        await task
+
+
+def block_in_iteration(blocker: Blocker) -> None:
+    blocker.blocks = True
+
+
+def block_in_callback(blocker: Blocker) -> None:
+    """Block in unrelated code on the same event loop."""
+    asyncio.get_running_loop().call_soon(blocker.block)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("program", [supervisor, watchdog])
+@pytest.mark.parametrize("block", [block_in_iteration, block_in_callback])
+@pytest.mark.slow
+@pytest.mark.ci
+async def test_no_ping_while_the_loop_is_blocked_and_other_threads_run(
+    program: Callable[..., Any], block: Callable[[Blocker], None], manager: FakeSystemd, tmp_path: Path
+) -> None:
+    blocker = Blocker()
+    async with program(blocker, tmp_path):
+        await manager.wait_for_pings(3)
+        block(blocker)
+        async with asyncio.timeout(10):
+            while blocker.blocked is None:
+                await asyncio.sleep(0.01)
+        await manager.wait_for_pings(3)
+    started, ended = blocker.blocked
+    assert sum(started < beat < ended for beat in manager.beats) > 10, "other threads kept running"
+    assert not [ping for ping in manager.pings if started + IN_FLIGHT_S < ping < ended]

@@ -1,0 +1,18 @@
+"""An environment variable that breaks vLLM's import is named in the error."""
+
+from __future__ import annotations
+
+import pytest
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.node.zygote import process as zygote
+
+
+def test_error_names_invalid_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(zygote, "check_version", lambda: int("many"))
+    monkeypatch.setattr(zygote.sys, "modules", dict(zygote.sys.modules))
+    with pytest.raises(ValueError, match="many"):
+        zygote.import_engine()
+    monkeypatch.setenv("VLLM_MAX_STOP_STRINGS", "many")
+    with pytest.raises(ConfigError, match=r"^VLLM_MAX_STOP_STRINGS: .*many"):
+        zygote.import_engine()
