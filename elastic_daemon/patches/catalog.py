@@ -1,4 +1,4 @@
-"""Every patch that the daemon applies to a library. `scripts/patches_doc.py` generates docs/patches.md from it."""
+"""Every patch that the daemon applies to a library. docs/patches.md summarizes them for users."""
 
 from __future__ import annotations
 

@@ -1,15 +1,13 @@
-"""The manual names only things that exist, and covers every route, metric, event, message, setting and flag."""
+"""The manual names only things that exist, and covers every route, metric, event, setting and flag."""
 
 from __future__ import annotations
 
 import argparse
 import re
 from collections.abc import Iterator
-from dataclasses import fields
 from itertools import chain
 from pathlib import Path
 from types import ModuleType
-from typing import get_args
 
 import pytest
 
@@ -44,7 +42,7 @@ from elastic_daemon.controller.state import NEXT_PHASES, TERMINAL_PHASES, Phase
 from elastic_daemon.node.runtime.files import SOCKET_NAMES
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
-from scripts import cli_doc, config_doc, flags_doc, messages_doc, support_matrix_doc
+from scripts import cli_doc, config_doc, flags_doc, support_matrix_doc
 from tests.support.documents import CODE_BLOCK, DOCS, DOCUMENTS, ROOT, anchors, prose, spans
 from tests.unit.telemetry.test_metrics import EXPORTED
 from watchdog.cli import make_parser as watchdog_parser
@@ -129,7 +127,7 @@ def link_resolves(directory: Path, link: str, page: Path) -> bool:
 
 
 @pytest.mark.parametrize(
-    "generator", [cli_doc, config_doc, flags_doc, messages_doc, support_matrix_doc], ids=lambda module: module.__name__
+    "generator", [cli_doc, config_doc, flags_doc, support_matrix_doc], ids=lambda module: module.__name__
 )
 def test_generated_pages_are_up_to_date(generator: ModuleType) -> None:
     assert read(generator.TARGET) == generator.render(), f"run: .venv/bin/python {generator.__file__}"
@@ -308,16 +306,6 @@ def render_phase_diagram() -> str:
 
 def test_the_phase_diagram_matches_the_controller() -> None:
     assert f"```mermaid\n{render_phase_diagram()}\n```" in read(ARCHITECTURE)
-
-
-def test_message_docstrings_describe_their_fields() -> None:
-    """The page is generated from the docstrings. Its introduction and the glossary describe the common fields."""
-    unions = [union for senders in messages_doc.CHANNELS.values() for union in senders.values()]
-    messages = [message for union in unions for message in get_args(union)]
-    assert len(messages) > 10
-    for message in messages:
-        described = set(re.findall(r"`(\w+)`", message.__doc__)) | {"rank", "incarnation", "epoch"}
-        assert {field.name for field in fields(message)} <= described, message
 
 
 def test_the_redundancy_table_is_correct() -> None:

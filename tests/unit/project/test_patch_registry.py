@@ -12,7 +12,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches import CATALOG, registry
 from elastic_daemon.patches.catalog import _PATCHES, Patch
 from elastic_daemon.vllm_compat.versions import SUPPORTED_VERSIONS
-from scripts import patches_doc
+from tests.support.documents import DOCS, spans
 
 TESTS = Path(__file__).parents[2]
 
@@ -159,5 +159,6 @@ def test_patches_of_one_target_declare_their_order():
     assert unordered == []
 
 
-def test_the_generated_page_is_current():
-    assert patches_doc.TARGET.read_text(encoding="utf-8") == patches_doc.render(), "run scripts/patches_doc.py"
+def test_the_manual_explains_every_group_of_patches():
+    groups = {f"{patch_id.partition('.')[0]}.*" for patch_id in CATALOG}
+    assert {span for span in spans(DOCS / "patches.md") if span.endswith(".*")} == groups
