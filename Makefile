@@ -12,7 +12,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup drill serve quick test test-all test-newer test-multimodal test-pictures test-kubernetes
+.PHONY: help setup drill serve quick test test-all test-newer test-multimodal test-kubernetes
 .PHONY: test-cuda-build check format chaos install uninstall clean distclean
 
 # The scripts treat an empty variable as unset.
@@ -48,8 +48,6 @@ test-cuda-build: setup ## check the daemon with vLLM's CUDA build, without a GPU
 
 test-multimodal: setup ## test multimodal models, with a private copy of torchvision
 	@bash scripts/test.sh multimodal
-
-test-pictures: test-multimodal ## alias of test-multimodal
 
 test-kubernetes: setup ## inject faults in a disposable cluster (ARGS="--context NAME --image IMAGE")
 	@exec .venv/bin/python -m bench.kubernetes $(ARGS)

@@ -133,7 +133,7 @@ def measure(worker: Any, passes: int, directory: Path) -> dict[str, Any]:
                     torch.cuda.synchronize()
                 best[name] = min(best[name], perf_counter() - started)
                 if is_recovery and index == passes - 1:
-                    wrong += len(slots.find_wrong_slots(plan.placement.columns[0]))
+                    wrong += len(slots.find_wrong_slots(plan.placement.expert_maps[0]))
     size = sum(extent.size for expert in extents for extent in expert)
     layers = len({assignment.layer for assignment in assignments})
     return {"experts": len(assignments), "layers": layers, "bytes": size, "seconds": best, "wrong": wrong}

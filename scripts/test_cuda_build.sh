@@ -11,7 +11,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-declare -A scripts=([zygote]=check_cuda_zygote [configure]=configure_published [load]=load_twins)
+declare -A scripts=([zygote]=check_cuda_zygote [configure]=configure_published [load]=load_scaled_down)
 if (($# == 0)); then set -- zygote configure load; fi
 for stage in "$@"; do
   if [[ -z "${scripts[$stage]:-}" ]]; then

@@ -6,9 +6,9 @@ set -u
 if [ "${EXIT_CODE:-}/${EXIT_STATUS:-}" = exited/75 ]; then exit 0; fi
 
 # The daemon is waiting for a new main process that failed or was stopped. Let its requests finish first.
-if [ -S "${RUNTIME_DIRECTORY:-}/keeper.sock" ] && read -r keeper 2>/dev/null <"$RUNTIME_DIRECTORY/daemon.lock"; then
-  kill -s TERM "$keeper" 2>/dev/null
-  while kill -s 0 "$keeper" 2>/dev/null; do sleep 0.1; done
+if [ -S "${RUNTIME_DIRECTORY:-}/keeper.sock" ] && read -r master 2>/dev/null <"$RUNTIME_DIRECTORY/daemon.lock"; then
+  kill -s TERM "$master" 2>/dev/null
+  while kill -s 0 "$master" 2>/dev/null; do sleep 0.1; done
 fi
 
 for root in /sys/fs/cgroup /sys/fs/cgroup/unified /sys/fs/cgroup/systemd; do

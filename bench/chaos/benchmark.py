@@ -95,7 +95,7 @@ class RequestCounts:
 class ChaosReport(Report):
     seed: int = 0
     minutes: float = 10.0
-    blows: bool = False  # destructive faults are enabled, so requests may be lost
+    destructive: bool = False  # destructive faults are enabled, so requests may be lost
     autoscale: bool = False
     autoscale_decisions: int = 0
     accounts: RequestCounts = field(default_factory=RequestCounts)
@@ -109,7 +109,7 @@ class ChaosReport(Report):
 
     def failures(self) -> list[str]:
         failures, accounts = [*super().failures(), *self.exclusions], self.accounts
-        lost = 0 if self.blows else accounts.lost
+        lost = 0 if self.destructive else accounts.lost
         counts = {"timed out or unaccounted for": accounts.unaccounted, "lost": lost, "altered": accounts.altered}
         failures += [f"{count} requests {outcome}" for outcome, count in counts.items() if count]
         if not accounts.completed:
@@ -164,7 +164,7 @@ class ChaosClients:
             await asyncio.sleep(1)
         except SDK_ERRORS as error:
             accounts.lost += not isinstance(error, SDK_TIMEOUTS)
-            if self._report.blows and _is_expected_after_kill(error):
+            if self._report.destructive and _is_expected_after_kill(error):
                 await asyncio.sleep(1)
             else:
                 self._report.examples.append(f"{kind}: {type(error).__name__} after {len(chunks)} chunks: {error}")
@@ -209,18 +209,20 @@ async def run_chaos(report: ChaosReport, num_clients: int, kinds: Sequence[Reque
         log_progress("  collecting the reference responses")
         reference = await collect_reference(clients, kinds)
         deadline = time.monotonic() + 60 * report.minutes
-        faults = FaultInjector(daemon, random.Random(report.seed), RANKS, MAX_RANKS_DOWN, report.faults, report.blows)
+        faults = FaultInjector(
+            daemon, random.Random(report.seed), RANKS, MAX_RANKS_DOWN, report.faults, report.destructive
+        )
         faults.autoscale = report.autoscale
         load = ChaosClients(clients, reference, report)
         pool = PoolFaultInjector(daemon, random.Random(f"{report.seed} pool"), report.faults, report.moved_tokens)
         work = [faults.run(deadline), pool.run(deadline), *(load.run(index, deadline) for index in range(num_clients))]
-        if report.blows:
-            rng = random.Random(f"{report.seed} blows")
+        if report.destructive:
+            rng = random.Random(f"{report.seed} destructive")
             destructive = DestructiveFaultInjector(get_master_pid(daemon), rng, report.faults)
             operator = RandomOperator(daemon.url, random.Random(f"{report.seed} orders"), RANKS, report.problems)
             work += [destructive.run(deadline), operator.run(deadline)]
         tasks = [asyncio.create_task(coroutine) for coroutine in work]
-        monitors = [] if report.blows else [asyncio.create_task(_watch_exclusions(feed, faults, report))]
+        monitors = [] if report.destructive else [asyncio.create_task(_watch_exclusions(feed, faults, report))]
         try:
             await asyncio.gather(*tasks)
             await faults.restore()
@@ -232,7 +234,7 @@ async def run_chaos(report: ChaosReport, num_clients: int, kinds: Sequence[Reque
         report.problems += [f"a false alarm: {json.dumps(event)[:MAX_EVENT_CHARS]}" for event in alarms]
         report.autoscale_decisions = sum(event["event"] == "autoscale_decided" for event in feed.since(0))
         report.kv_pool_dir = str(find_pool(daemon))
-        if report.blows:
+        if report.destructive:
             await _check_final_state(daemon, clients, reference, report)
 
 
@@ -274,7 +276,7 @@ def make_parser() -> argparse.ArgumentParser:
     add_count(parser, "--clients", 10, "concurrent clients")
     add_count(parser, "--tokens", TOKENS, "tokens per response")
     parser.add_argument(
-        "--blows",
+        "--destructive",
         action="store_true",
         help="also kill all ranks, the front end or an API server, and request operations at random times. Requests "
         "may then fail, but must not hang or be altered",
@@ -289,7 +291,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     args = make_parser().parse_args(argv)
-    report = ChaosReport(seed=args.seed, minutes=args.minutes, blows=args.blows, autoscale=args.autoscale)
+    report = ChaosReport(seed=args.seed, minutes=args.minutes, destructive=args.destructive, autoscale=args.autoscale)
     kinds = [
         kind.with_max_tokens(args.tokens)
         for kind in (*REQUEST_KINDS, *LONG_KINDS)
@@ -301,7 +303,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         kinds += [replace(kind, adapter=name) for kind in kinds if kind.name in ADAPTER_KINDS for name in adapters]
     if args.drafting:
         flags += ["--speculative-config", args.drafting]
-    if args.blows:
+    if args.destructive:
         flags += HOLD_FLAGS
     if args.autoscale:
         flags += AUTOSCALE_FLAGS

@@ -1,4 +1,4 @@
-"""The faults that `bench.chaos --blows` adds, after which requests may fail."""
+"""The faults that `bench.chaos --destructive` adds, after which requests may fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulated operator of `bench.chaos --blows`, which polls and requests random operations, even impossible ones.
+"""The simulated operator of `bench.chaos --destructive`, which requests random operations, even impossible ones.
 
 The daemon may reject or roll back an operation, but must respond to each one, and never with an internal error.
 """

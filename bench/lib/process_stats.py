@@ -14,7 +14,7 @@ import psutil
 PROC = Path("/proc")
 TCP_LISTEN_STATE = "0A"
 
-RANK_ROLE, MASTER_ROLE = "ranks", "keeper"
+RANK_ROLE, MASTER_ROLE = "ranks", "master"
 LONG_LIVED_ROLES = (MASTER_ROLE, "supervisor", "front end", "zygote", "watchdog")
 """The processes that live as long as the daemon. The names are keys in JSON results."""
 

@@ -187,7 +187,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--greedy", action="store_true", help="use temperature 0, as speculative decoding requires")
     embeddings = "also send prompt embeddings of this hidden size (128 for the bundled model)"
     parser.add_argument("--embeddings", type=positive_int, metavar="WIDTH", help=embeddings)
-    parser.add_argument("--pictures", action="store_true", help="also send images and videos to a multimodal model")
+    parser.add_argument("--multimodal", action="store_true", help="also send images and videos to a multimodal model")
     add_serve_args(parser)
     return parser
 
@@ -199,7 +199,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if args.embeddings:
         flags.append("--enable-prompt-embeds")
         prompts.append(embedding_prompts(args.embeddings))
-    if args.pictures:
+    if args.multimodal:
         prompts.append(multimodal_prompts())
     body = partial(run_rounds, report, args, merge_prompts(*prompts))
     return run_benchmark(report, run_with_daemon(report, name, RANKS, body, flags), args.json)

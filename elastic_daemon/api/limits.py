@@ -75,7 +75,9 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
         idle = sorted((other for other in connections if other.is_idle), key=lambda other: other.idle_since)
         for connection in idle[: (len(idle) + 1) // 2]:
             connection.shutdown()
-        FD_SHORTAGE_LOG.error("descriptors_scarce", connections=len(self.connections), idle=len(idle), hint="ulimit -n")
+        FD_SHORTAGE_LOG.error(
+            "file_descriptors_low", connections=len(self.connections), idle=len(idle), hint="ulimit -n"
+        )
 
     def on_response_complete(self) -> None:
         super().on_response_complete()

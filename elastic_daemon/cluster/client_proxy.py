@@ -97,7 +97,9 @@ class ClientProxyPool:
                     socket.send_fds(self._queue, [b"."], [connection.fileno()])
                     return connection.close()
                 except (BrokenPipeError, ConnectionResetError):
-                    log.error("carriers_gone", hint="clients now slow down the ranks of worker nodes; restart to fix")
+                    log.error(
+                        "client_proxy_exited", hint="clients now slow down the ranks of worker nodes; restart to fix"
+                    )
                     self._queue.close()
                     self._queue = None
                 except OSError:  # the queue is full, with hundreds of connections

@@ -293,7 +293,7 @@ class Controller:
             case p.CopiesListed():
                 self.respread.on_copies_listed(event)
             case p.RuntimeDirLost():
-                self.reporter.runtime_dir_error = event.trouble
+                self.reporter.runtime_dir_error = event.error
                 self.experts.set_copies("", ())
                 self.respread.request_respread()
             case _:

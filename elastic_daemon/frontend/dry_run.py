@@ -35,7 +35,7 @@ def dry_run_app(deployment: Deployment) -> None:
     try:
         run_in_fork(partial(_run_dry_run, deployment), "dry-runs the front end")
     except RuntimeError:  # it timed out, or exited without a reason
-        log.warning("flags_not_judged", flags=[to_flag(flag) for flag in DRY_RUN_FLAGS if getattr(args, flag)])
+        log.warning("flags_not_validated", flags=[to_flag(flag) for flag in DRY_RUN_FLAGS if getattr(args, flag)])
 
 
 def _run_dry_run(deployment: Deployment) -> None:

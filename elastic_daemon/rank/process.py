@@ -113,7 +113,7 @@ def run_rank(config: VllmConfig, request: ForkRank) -> None:
                 page.close()
                 raise
     except ControlClosed:
-        log.warning("supervisor_gone")
+        log.warning("supervisor_disconnected")
 
 
 class SupervisedEngineCore(ElasticEngineCore):

@@ -62,8 +62,8 @@ class Rendezvous:
 class Call:
     """A query for `/experts` or `/experts/verify`. The `Reply` has the same `id`.
 
-    `name` is `column`, for the local expert map, or `wrong_slots`, which verifies one `chunk` of the slots and returns
-    null after the last chunk.
+    `name` is `expert_map`, for the local expert map, or `wrong_slots`, which verifies one `chunk` of the slots and
+    returns null after the last chunk.
     """
 
     id: int

@@ -346,7 +346,7 @@ class NvmlMonitor:
 
     def _on_call_timeout(self, managed: ManagedChild, child: ChildHandle, call: DriverCall, now: float) -> None:
         seconds = round(now - call.started, 3)
-        log.warning("driver_call_late", gpu=call.gpu or None, call=call.name, seconds=seconds, role=child.role)
+        log.warning("driver_call_slow", gpu=call.gpu or None, call=call.name, seconds=seconds, role=child.role)
         is_new = bool(call.gpu) and call.gpu not in self.isolation
         if call.gpu:
             waking = self._may_wake_gpu(call)
@@ -511,7 +511,7 @@ class NvmlMonitor:
         child.skip = frozenset(message["skip"])
         child.gpus = frozenset(gpus)
         child.listening = child.gpus - message["unregistered"].keys()
-        log.info("events_awaited", gpus=len(child.listening), deaf=message["unregistered"] or None)
+        log.info("nvml_events_registered", gpus=len(child.listening), unregistered=message["unregistered"] or None)
         for gpu in self.isolation:
             self._request_listen(gpu)
 

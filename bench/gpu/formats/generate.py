@@ -103,7 +103,7 @@ def generate_after_recovery(
         checks = IntegrityChecks(worker)
         placement = initial(deployment.experts, len(layers), [1], deployment.slots)
         lost = []
-        for layer, row in enumerate(placement.columns[1]):
+        for layer, row in enumerate(placement.expert_maps[1]):
             for slot, expert in enumerate(row):
                 if expert % 2 or worker.get_expert_map()[layer][slot] != expert:
                     lost.append(SlotAssignment(layer, slot, int(expert)))
@@ -111,7 +111,7 @@ def generate_after_recovery(
         with set_current_vllm_config(config):
             direct = worker.direct_loader.load_from_checkpoint(lost)
             slots.load(assignment for assignment in lost if assignment not in direct)
-            wrong = slots.find_wrong_slots(placement.columns[1])
+            wrong = slots.find_wrong_slots(placement.expert_maps[1])
         with worker.groups.warmup_mode(0, 1):
             worker.apply_placement(placement)
             plans = Counter(type(worker.direct_loader.plans[assignment.layer]) for assignment in direct)

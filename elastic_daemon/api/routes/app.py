@@ -100,7 +100,7 @@ def make_control_app(plane: ControlPlane) -> FastAPI:
     async def experts() -> JSONResponse:
         """Return the local expert map of each active rank, as rank -> [layers][slots]."""
         try:
-            return JSONResponse({"ranks": await plane.call_ranks("column")})
+            return JSONResponse({"ranks": await plane.call_ranks("expert_map")})
         except RANK_CALL_ERRORS as error:
             return _rank_call_failed(error)
 

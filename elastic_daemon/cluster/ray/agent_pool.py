@@ -111,7 +111,7 @@ class AgentPool:
             if reservation is not None and time.monotonic() - requested_at > SCHEDULING_TIMEOUT_S:
                 if not _is_ready(reservation):
                     log.warning(
-                        "ray_books_nothing_here", reason="this node has too few free resources for --local-ranks"
+                        "ray_reservation_failed", reason="this node has too few free resources for --local-ranks"
                     )
                 reservation = None
 

@@ -90,4 +90,4 @@ class ExpertTracker:
         """Record the new expert map of a serving rank."""
         if self.placement is None or record.rank not in self.placement.ranks or self.check_expert_map(expert_map):
             return
-        self.placement = self.placement.with_columns({record.rank: np.array(expert_map)})
+        self.placement = self.placement.with_expert_maps({record.rank: np.array(expert_map)})

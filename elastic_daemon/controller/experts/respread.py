@@ -91,7 +91,7 @@ class RespreadManager:
         self._pending_purpose = None
 
     def on_respread(self, event: p.RankRespread, record: RankRecord) -> None:
-        self._experts.update_expert_map(record, event.column)  # a late response is still accurate
+        self._experts.update_expert_map(record, event.expert_map)  # a late response is still accurate
         core, move = self._core, self._move
         if move is None:
             return self.schedule_host_copies()  # the move may have left single replicas
@@ -112,7 +112,7 @@ class RespreadManager:
                 self.store_single_copies()
 
     def on_expert_map_changed(self, event: p.ExpertMapChanged, record: RankRecord) -> None:
-        self._experts.update_expert_map(record, event.column)
+        self._experts.update_expert_map(record, event.expert_map)
         self.schedule_host_copies()
 
     def on_load_counted(self, event: p.LoadCounted, *, is_stable: bool) -> None:

@@ -42,28 +42,28 @@ class NotEnoughSlots(PlacementError):
 class Placement:
     """The expert in every slot of every rank. It is immutable, and compared by value.
 
-    `experts` is E, and `columns` has each rank's local expert map, [layers, S]. Raises PlacementError unless all maps
+    `experts` is E, and `expert_maps` has the [layers, S] map of each rank. Raises PlacementError unless all maps
     have the same shape, and contain only `EMPTY` and ids from 0 to E - 1.
     """
 
     experts: int
-    columns: Mapping[int, IntArray]
+    expert_maps: Mapping[int, IntArray]
 
     def __post_init__(self) -> None:
         require_positive(experts=self.experts)
-        columns = {int(rank): _freeze_expert_map(rank, self.columns[rank]) for rank in sorted(self.columns)}
-        shapes = {expert_map.shape for expert_map in columns.values()}
+        expert_maps = {int(rank): _freeze_expert_map(rank, self.expert_maps[rank]) for rank in sorted(self.expert_maps)}
+        shapes = {expert_map.shape for expert_map in expert_maps.values()}
         if len(shapes) != 1:
             raise PlacementError(f"expert maps must have one shape [layers, slots], got {sorted(shapes) or 'no ranks'}")
-        for rank, expert_map in columns.items():
+        for rank, expert_map in expert_maps.items():
             if expert_map.min() < EMPTY or expert_map.max() >= self.experts:
                 raise PlacementError(f"rank {rank} holds expert ids outside {EMPTY}..{self.experts - 1}")
-        object.__setattr__(self, "columns", columns)
+        object.__setattr__(self, "expert_maps", expert_maps)
 
     @property
     def ranks(self) -> tuple[int, ...]:
         """The rank ids in ascending order, which is the communicator's order."""
-        return tuple(self.columns)
+        return tuple(self.expert_maps)
 
     @property
     def layers(self) -> int:
@@ -75,28 +75,28 @@ class Placement:
 
     @property
     def _shape(self) -> tuple[int, ...]:
-        return next(iter(self.columns.values())).shape
+        return next(iter(self.expert_maps.values())).shape
 
     def physical_to_logical(self) -> IntArray:
         """Return vLLM's table from physical to logical expert id (or `EMPTY`), [layers, N * S]."""
-        return np.concatenate(list(self.columns.values()), axis=1)
+        return np.concatenate(list(self.expert_maps.values()), axis=1)
 
     def restricted(self, ranks: Iterable[int]) -> Placement:
         """Return the placement of only these ranks. Raise PlacementError if one is unknown, or none is given."""
         kept = set(ranks)
         if unknown := sorted(kept - set(self.ranks)):
             raise PlacementError(f"ranks {unknown} are not in the placement, which has {list(self.ranks)}")
-        return Placement(self.experts, {rank: self.columns[rank] for rank in kept})
+        return Placement(self.experts, {rank: self.expert_maps[rank] for rank in kept})
 
     def without(self, ranks: Iterable[int]) -> Placement:
         """Return the placement without these ranks, ignoring unknown ones. Raise PlacementError if none remains."""
         return self.restricted(set(self.ranks) - set(ranks))
 
-    def with_columns(self, columns: Mapping[int, IntArray]) -> Placement:
+    def with_expert_maps(self, expert_maps: Mapping[int, IntArray]) -> Placement:
         """Return the placement with these expert maps added or replaced."""
-        return Placement(self.experts, {**self.columns, **columns})
+        return Placement(self.experts, {**self.expert_maps, **expert_maps})
 
-    def empty_column(self) -> IntArray:
+    def empty_expert_map(self) -> IntArray:
         """Return an expert map with only empty slots, [layers, S]."""
         return np.full(self._shape, EMPTY, dtype=np.int64)
 
@@ -105,19 +105,21 @@ class Placement:
 
         Raise PlacementError if a slot does not hold the expert that its load evicts.
         """
-        columns = {rank: expert_map.copy() for rank, expert_map in self.columns.items()}
+        expert_maps = {rank: expert_map.copy() for rank, expert_map in self.expert_maps.items()}
         for load in loads:
-            actual = columns[load.rank][load.layer, load.slot] if load.rank in columns else None
+            actual = expert_maps[load.rank][load.layer, load.slot] if load.rank in expert_maps else None
             if actual != load.evicts:
                 raise PlacementError(f"{load} does not match the placement, whose slot holds {actual}")
-            columns[load.rank][load.layer, load.slot] = load.expert
-        return Placement(self.experts, columns)
+            expert_maps[load.rank][load.layer, load.slot] = load.expert
+        return Placement(self.experts, expert_maps)
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Placement):
             return NotImplemented
         same_keys = self.experts == other.experts and self.ranks == other.ranks
-        return same_keys and all(np.array_equal(self.columns[rank], other.columns[rank]) for rank in self.columns)
+        return same_keys and all(
+            np.array_equal(self.expert_maps[rank], other.expert_maps[rank]) for rank in self.expert_maps
+        )
 
     def __hash__(self) -> int:
         return hash((self.experts, self.ranks, self.physical_to_logical().tobytes()))
@@ -258,7 +260,7 @@ def placement_from_table(table: IntArray, experts: int, ranks: int) -> Placement
 
 def stack_expert_maps(placement: Placement) -> IntArray:
     """Return a writable copy of all expert maps, [layers, N, S]."""
-    return np.stack(list(placement.columns.values()), axis=1)
+    return np.stack(list(placement.expert_maps.values()), axis=1)
 
 
 def count_held_slots(placement: Placement) -> IntArray:

@@ -85,7 +85,7 @@ def reload_slots(
     readable = dict(zip(placement.ranks, readable_copies(placement, host_copies, hosts).swapaxes(0, 1), strict=True))
     reloads = []
     for rank, layer, slot in sorted(slots - {(load.rank, load.layer, load.slot) for load in plan.loads}):
-        if (expert := int(placement.columns[rank][layer, slot])) != EMPTY:
+        if (expert := int(placement.expert_maps[rank][layer, slot])) != EMPTY:
             source = Source.HOST if readable[rank][layer, expert] else Source.CHECKPOINT
             reloads.append(SlotLoad(rank, layer, slot, expert, expert, source))
     return RepairPlan(placement, (*plan.loads, *reloads))
@@ -99,7 +99,7 @@ def evacuate(placement: Placement, leaving: Iterable[int]) -> RepairPlan:
     plan = repair(placement, set(placement.ranks) - set(leaving))
     held = copies(placement)
     loads = (load._replace(source=Source.PEER) if held[load.layer, load.expert] else load for load in plan.loads)
-    return RepairPlan(placement.with_columns(plan.placement.columns), tuple(loads))
+    return RepairPlan(placement.with_expert_maps(plan.placement.expert_maps), tuple(loads))
 
 
 def respread(
@@ -131,7 +131,7 @@ def respread(
     require_slots(placement.experts, len(members), placement.slots_per_rank)
     tokens = None if load is None else validate_load(load, placement.layers, placement.experts)
     new = members - set(placement.ranks)
-    start = placement.with_columns({rank: placement.empty_column() for rank in new}).restricted(members)
+    start = placement.with_expert_maps({rank: placement.empty_expert_map() for rank in new}).restricted(members)
     tables = PlacementTables(start, hosts)
     min_copies = min(len(members), len(members) * placement.slots_per_rank // placement.experts)
     clear_duplicates(tables)

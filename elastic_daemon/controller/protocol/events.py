@@ -33,7 +33,7 @@ class RankLoaded:
 class RankReady:
     """The rank has loaded its weights and is parked outside the group.
 
-    `layers` is the number of MoE layers, `column` the local expert map, and `gpu` its GPU's UUID (None on CPU).
+    `layers` is the number of MoE layers, `expert_map` the local expert map, and `gpu` its GPU's UUID (None on CPU).
     `layout` identifies its token format and weight layout, and is None if one process always holds all experts.
     `integrity_error` is why its integrity checks failed their self-test; it then never sends `RankChecked`.
     """
@@ -41,7 +41,7 @@ class RankReady:
     rank: int
     incarnation: int
     layers: int
-    column: ExpertMap
+    expert_map: ExpertMap
     gpu: str | None = None
     layout: Layout | None = None
     integrity_error: str | None = None
@@ -132,12 +132,12 @@ class RankBusy:
 
 @dataclass(frozen=True)
 class RankFenced:
-    """The rank has left its collectives and is parked until `Regroup`. `column` is its actual local expert map."""
+    """The rank has left its collectives and is parked until `Regroup`. `expert_map` is its actual local expert map."""
 
     rank: int
     incarnation: int
     epoch: int
-    column: ExpertMap
+    expert_map: ExpertMap
 
 
 @dataclass(frozen=True)
@@ -168,7 +168,7 @@ class RegroupFailed:
 
 @dataclass(frozen=True)
 class RankRespread:
-    """The rank has finished its part of respread `serial`, and `column` is its new local expert map.
+    """The rank has finished its part of respread `serial`, and `expert_map` is its new local expert map.
 
     It received `bytes`, which delayed its steps by `seconds`.
     """
@@ -177,7 +177,7 @@ class RankRespread:
     incarnation: int
     epoch: int
     serial: int
-    column: ExpertMap
+    expert_map: ExpertMap
     seconds: float
     bytes: int
 
@@ -214,12 +214,12 @@ class LoadCounted:
 
 @dataclass(frozen=True)
 class ExpertMapChanged:
-    """Load balancing has moved experts within a step, and `column` is the rank's new local expert map."""
+    """Load balancing has moved experts within a step, and `expert_map` is the rank's new local expert map."""
 
     rank: int
     incarnation: int
     epoch: int
-    column: ExpertMap
+    expert_map: ExpertMap
 
 
 @dataclass(frozen=True)
@@ -427,7 +427,7 @@ class CopiesListed:
 class RuntimeDirLost:
     """The runtime directory was deleted. Its contents have been recreated, except for the host copies of experts."""
 
-    trouble: str | None  # set if clients cannot reach the daemon at the usual path
+    error: str | None  # set if clients cannot reach the daemon at the usual path
 
 
 @dataclass(frozen=True)

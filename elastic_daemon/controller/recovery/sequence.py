@@ -78,14 +78,14 @@ class RecoveryCoordinator:
             return  # a duplicate
         if self._experts.layers is None:
             self._experts.layers = event.layers
-        if error := self._experts.check_expert_map(event.column):
+        if error := self._experts.check_expert_map(event.expert_map):
             return self.exclude_ranks({record.rank: error}, kill=True)
         self._experts.layouts[record.rank] = event.layout
         if self._core.phase is not Phase.STARTING:  # at startup, the majority layout is not known yet
             others = [other.rank for other in self._core.ranks.in_states(*MEMBER_STATES, RankState.STANDBY)]
             if mismatches := self._experts.find_layout_mismatches([*others, record.rank]):
                 return self.exclude_ranks(mismatches, kill=True, dump_stacks=False)
-        self._experts.expert_maps[record.rank] = event.column
+        self._experts.expert_maps[record.rank] = event.expert_map
         self._experts.damaged.pop(record.rank, None)  # of an earlier incarnation
         self._capacity.on_standby(record, event.gpu)
 
@@ -287,9 +287,9 @@ class RecoveryCoordinator:
         deadlines = self._core.deadlines
         if self._core.phase is not Phase.FENCING:
             return
-        if error := self._experts.check_expert_map(event.column):
+        if error := self._experts.check_expert_map(event.expert_map):
             return self.exclude_ranks({event.rank: error}, kill=True)
-        self._experts.expert_maps[event.rank] = event.column
+        self._experts.expert_maps[event.rank] = event.expert_map
         self.loading_until.pop(event.rank, None)
         deadlines.disarm(Deadline.FENCE, event.rank)
         if Deadline.FIRST_PARKED in deadlines:

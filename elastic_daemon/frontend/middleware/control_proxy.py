@@ -304,7 +304,7 @@ async def _iter_chunks(response: httpx.Response) -> AsyncIterator[bytes]:
         async for chunk in response.aiter_raw():
             yield chunk
     except httpx.TransportError as error:
-        log.warning("control_answer_broken_off", path=response.request.url.path, error=str(error))
+        log.warning("control_response_truncated", path=response.request.url.path, error=str(error))
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:

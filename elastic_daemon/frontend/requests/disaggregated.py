@@ -77,7 +77,7 @@ class RemotePrefillGuard:
                 "decode server too, because it recomputes the prompt after a fault"
             )
         if transfer.get("do_remote_prefill") and (reason := self._try_claim(transfer)):
-            log.warning("remote_blocks_given_up", request=request.request_id, reason=reason)
+            log.warning("remote_blocks_abandoned", request=request.request_id, reason=reason)
             request.sampling_params = without_remote_blocks(request.sampling_params)
 
     def claim_for_release(self, request: EngineCoreRequest) -> bool:

@@ -95,14 +95,14 @@ class Sidecar:
     def poll(self) -> None:
         """Start or restart the program if needed. Call this periodically, from the process that created it."""
         if self._process is not None and (status := self._process.poll()) is not None:
-            log.warning("attendant_ended", program=self._name, status=status)
+            log.warning("child_exited", program=self._name, status=status)
             self._process = None
         if self._process is None and time.monotonic() - self._started_at > SIDECAR_RESTART_INTERVAL_S:
             self._started_at = time.monotonic()
             try:
                 self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, start_new_session=True)
             except OSError as error:  # a temporary shortage of memory or pids
-                log.warning("attendant_not_started", program=self._name, reason=error.strerror)
+                log.warning("child_not_started", program=self._name, reason=error.strerror)
 
     def stop(self) -> None:
         if self._process is not None:

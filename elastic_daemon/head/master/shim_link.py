@@ -143,7 +143,7 @@ class ShimLink:
         if has_job := self._unit.has_job:
             self._job_seen_at = now
         if has_job is False or now - self._job_seen_at > DETACHED_TIMEOUT_S:
-            log.warning("restart_given_up", reason="systemd is not starting the service again")
+            log.warning("restart_abandoned", reason="systemd is not starting the service again")
             self._given_up = True
             return ShimRequest.STOP
         return None

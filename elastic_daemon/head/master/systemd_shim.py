@@ -124,7 +124,7 @@ class _Shim:
             for number, handler in original_handlers.items():
                 signal.signal(number, handler)
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            set_process_title("keeper")
+            set_process_title("master")
             return ShimLink(master_end, self._supervision, self._unit, self._directory, self._launch_env)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         master_end.close()

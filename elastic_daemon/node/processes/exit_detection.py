@@ -66,7 +66,7 @@ def _wait_for_death(mutex: ctypes.Array[ctypes.c_char], path: Path, on_death: Ca
     if code == errno.EOWNERDEAD:
         on_death()
     else:
-        log.warning("lifeline_useless", code=code)
+        log.warning("lifeline_unusable", code=code)
 
 
 def _map_mutex(fd: int) -> ctypes.Array[ctypes.c_char]:

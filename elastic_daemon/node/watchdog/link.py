@@ -151,7 +151,7 @@ class WatchdogLink:
             body = VerdictBody.model_validate({**verdict, "epoch": snapshot.epoch if snapshot else 0})
             self._handler.on_verdict(body, from_agent=True)
         except (ReportRejected, ValidationError) as error:
-            log.warning("verdict_not_taken", reason=str(error))
+            log.warning("verdict_rejected", reason=str(error))
 
     def release_gpu(self, uuid: str, remote_gpus: Iterable[str] = ()) -> str:
         """Release the GPU with this UUID or unique prefix, and return its full UUID. May raise LookupError."""

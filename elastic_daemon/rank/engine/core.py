@@ -186,7 +186,7 @@ class ElasticEngineCore(DPEngineCoreProc):
 
     def _abort_all_requests(self) -> None:
         """Abort the requests of a front end that has died. The next one's arrive later in the same queue."""
-        log.info("frontend_gone")
+        log.info("frontend_disconnected")
         self.input_queue.put_nowait((EngineCoreRequestType.ABORT, None))  # for vLLM's scheduler, None means all
 
     def process_input_sockets(self, addresses: list[str], coordinator: str | None, _: bytes, ready: Any) -> None:
@@ -364,7 +364,7 @@ class ElasticEngineCore(DPEngineCoreProc):
                 self._instructions.put(message)
                 self._wake()
         except ControlClosed:
-            log.warning("supervisor_gone")
+            log.warning("supervisor_disconnected")
         except InvalidMessage:
             pass  # an incompatible supervisor counts as none
         except Exception:
@@ -587,7 +587,7 @@ class ElasticEngineCore(DPEngineCoreProc):
 
 _CALL_HANDLERS: dict[str, Callable[[ElasticEngineCore, int], Any]] = {
     "wrong_slots": ElasticEngineCore.find_wrong_slots,
-    "column": lambda core, _chunk: core.worker.get_expert_map().tolist(),
+    "expert_map": lambda core, _chunk: core.worker.get_expert_map().tolist(),
 }
 
 

@@ -190,7 +190,11 @@ class DirectLoader:
         hash_checksums([expert_checksums(slots.get_slot_weights(0, 0))] * 2)  # loads the checksum kernels
         layers, seconds = len(expert_map), round(time.monotonic() - started, 3)
         log.info(
-            "loads_prepared", layers=layers, without_loaders=len(permutations), by_calls=len(replays), seconds=seconds
+            "load_plans_prepared",
+            layers=layers,
+            without_loaders=len(permutations),
+            by_calls=len(replays),
+            seconds=seconds,
         )
         return cls(slots, staging, {**permutations, **replays})
 

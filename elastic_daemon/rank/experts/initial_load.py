@@ -127,7 +127,7 @@ def _load_model(
             num_experts = _get_num_experts(experts, prior_layers)
             placement = initial(num_experts, len(prior_layers) + len(layers), plan.members, plan.slots)
             first = plan.shard * plan.slots_per_shard
-            expert_map = placement.columns[plan.rank][len(prior_layers) :, first : first + plan.slots_per_shard]
+            expert_map = placement.expert_maps[plan.rank][len(prior_layers) :, first : first + plan.slots_per_shard]
             with record_activation_scales(layers) as scales, contextlib.ExitStack() as stack:
                 for i, (layer, row) in enumerate(zip(layers, expert_map, strict=True)):
                     stack.enter_context(redirect_expert_loads(layer, _invert(row), functools.partial(index.record, i)))

@@ -100,7 +100,7 @@ def _infer_permutation(slots: ExpertSlots, sample: SlotAssignment, template: Raw
         try:
             return slots.build_from_bytes(sample, raw)
         except (AssertionError, ValueError, RuntimeError) as error:  # the loaders validate the values
-            log.debug("loaders_judge_weights", layer=sample.layer, error=str(error))
+            log.debug("load_plan_rejected", layer=sample.layer, error=str(error))
             return None
 
     generator = torch.Generator(slots.device).manual_seed(0)  # leaves the global generator's state alone
@@ -169,7 +169,7 @@ class ReplayLoadPlan:
         try:
             weights = self._replay(slots, {sample: raw})[sample]
         except (AssertionError, TypeError, ValueError, RuntimeError) as error:  # for example, they need CPU tensors
-            log.debug("loaders_refuse_calls", layer=sample.layer, error=str(error))
+            log.debug("load_replay_rejected", layer=sample.layer, error=str(error))
             return False
         return slots.slot_equals(sample, weights)
 

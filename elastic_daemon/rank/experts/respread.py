@@ -153,7 +153,7 @@ class Respreader:
         """Drop all plans at the end of an epoch. Layers that have moved stay."""
         if (progress := self._progress) is not None or self._pending_plan is not None:
             begun, remaining = (progress.plan.serial, len(progress.remaining_layers)) if progress else (NO_PLAN, 0)
-            log.info("respread_void", begun=begun, layers_left=remaining, waiting=self.pending_serial)
+            log.info("respread_canceled", started=begun, layers_left=remaining, waiting=self.pending_serial)
         self._pending_plan = self._progress = None
         self._mover.rebalance_paused = False
 

@@ -102,7 +102,7 @@ def verify_experts(config: VllmConfig, local: LocalExperts) -> None:
             _verify_layer(local, index, local.layers[index])
             if config.parallel_config.elastic_ep_max_dp_size > 1:
                 _verify_id_translation(local, local.layers[index])
-    log.info("experts_proven", layers=layers, seconds=round(time.monotonic() - started, 3))
+    log.info("experts_verified", layers=layers, seconds=round(time.monotonic() - started, 3))
 
 
 def _verify_layer(local: LocalExperts, index: int, layer: RoutedExperts) -> None:

@@ -52,7 +52,7 @@ class CompileMonitor:
                 factory = {name: functools.partial(self._wrap_compile, compiler)}
                 patches.wrap("process.report_compilation", pkgutil.resolve_name(f"{module}:{owner}"), **factory)
             except (AttributeError, ConfigError) as error:  # the installed version differs from the locked one
-                log.warning("compiler_not_watched", compiler=compiler, error=str(error))
+                log.warning("compiler_hook_failed", compiler=compiler, error=str(error))
 
     @contextlib.contextmanager
     def _report_progress(self) -> Iterator[None]:

@@ -125,7 +125,7 @@ class TPWorkerGroup:
         self._kv_outputs: queue.SimpleQueue[KVConnectorOutput] = queue.SimpleQueue()
         self.check_reports: queue.SimpleQueue[ShardReport] = queue.SimpleQueue()
         self._send_lock = threading.Lock()
-        self.on_fault: Callable[[str], None] = lambda error: log.warning("follower_faulted", error=error)
+        self.on_fault: Callable[[str], None] = lambda error: log.warning("tp_worker_fault", error=error)
         self.on_stored: Callable[[RankStored], None] = lambda report: None
         self.on_progress: Callable[[], None] = lambda: None
         self.beat: Callable[[], None] = lambda: None  # called while the main thread waits for results
@@ -204,7 +204,7 @@ class TPWorkerGroup:
         try:
             self._receive_messages(index)
         except Exception as error:
-            log.exception("follower_unheard", shard=index + 1)
+            log.exception("tp_worker_message_failed", shard=index + 1)
             failure = RankFailure.from_exception(error, by_device=False)
             self._fail_rank(index, failure.error, failure)
         self._on_worker_exit(index)
@@ -244,7 +244,7 @@ class TPWorkerGroup:
     def _fail_rank(self, index: int, reason: str, failure: RankFailure | None = None) -> None:
         """Exit the rank after losing a TP worker. Without a `failure`, it dies as if it were killed from outside."""
         self._exit_lock.acquire()
-        log.warning("follower_lost", shard=index + 1, because=reason)
+        log.warning("tp_worker_lost", shard=index + 1, reason=reason)
         if failure is None:
             signal.raise_signal(signal.SIGKILL)
         else:

@@ -213,7 +213,7 @@ class TPWorkerProc:
 
     def report_failure(self, error: Exception, in_probe: bool = False) -> None:
         """Send a fatal error to the core, which reports it and exits. Thread-safe."""
-        log.error("follower_failed", error=summarize_error(error), exc_info=not isinstance(error, ElasticError))
+        log.error("tp_worker_failed", error=summarize_error(error), exc_info=not isinstance(error, ElasticError))
         self.send(RankFailure.from_exception(error, by_device=is_device_fault(error, in_probe=in_probe)))
 
     def _run_receiver(self) -> None:

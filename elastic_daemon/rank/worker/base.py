@@ -268,7 +268,7 @@ class ElasticWorker:
             for tokens in get_local_token_counts(max_tokens) if sizes else ():
                 _, last_hidden_states = runner._dummy_run(tokens, skip_eplb=True)
                 runner.get_model().compute_logits(last_hidden_states)
-        log.info("groups_rehearsed", sizes=sizes, seconds=round(time.monotonic() - started, 3))
+        log.info("groups_warmed_up", sizes=sizes, seconds=round(time.monotonic() - started, 3))
 
     def warmup_mode(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which steps run without peers, but with the shapes of the planned group."""

@@ -149,7 +149,7 @@ class ElasticNixlScheduler(NixlPullConnectorScheduler):
         lease = self._heartbeat_req_engine.get(request.request_id)
         if lease is not None and get_connector_worker().lease_age_s(lease) > self._safe_lease_s:
             log.warning(
-                "remote_blocks_given_up", request=request.request_id, reason="the lease was not renewed in time"
+                "remote_blocks_abandoned", request=request.request_id, reason="the lease was not renewed in time"
             )
             request.kv_transfer_params["do_remote_prefill"] = False
             self._stop_heartbeat(request.request_id)
@@ -224,7 +224,7 @@ class ElasticNixlWorker(NixlPullConnectorWorker):
         done, failed = super()._pop_done_transfers(transfers)
         for req_id in done - failed:
             if self._lease_may_have_expired(self._recving_metadata[req_id]):
-                log.warning("remote_blocks_given_up", request=req_id, reason="the read finished after the lease")
+                log.warning("remote_blocks_abandoned", request=req_id, reason="the read finished after the lease")
                 failed.add(req_id)
         return done, failed
 
@@ -245,7 +245,7 @@ class ElasticNixlWorker(NixlPullConnectorWorker):
                 raise TimeoutError("the lease may have expired before the read could start")
             super()._read_blocks_for_req(req_id, meta)
         except Exception as error:
-            log.warning("remote_blocks_given_up", request=req_id, reason=f"{type(error).__name__}: {error}")
+            log.warning("remote_blocks_abandoned", request=req_id, reason=f"{type(error).__name__}: {error}")
             self._handle_failed_transfer(req_id, None, self._recv_failures, record_failed_transfer=False)
             self._release_remote_blocks(meta)
 

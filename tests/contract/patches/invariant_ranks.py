@@ -29,9 +29,9 @@ def asked(rank):
     return [[(5 * rank + j * j) % 50 + 3 for j in range(LONG)], *prompts(rank)]
 
 
-def shuffled(process, column, shard, shards):
+def shuffled(process, expert_map, shard, shards):
     """Move the rank's experts to other slots and shards, and load this shard's part."""
-    moved = np.roll(column, 2, axis=1)
+    moved = np.roll(expert_map, 2, axis=1)
     own = np.split(moved, shards, axis=1)[shard]
     loads = [SlotLoad(0, *place, int(expert), EMPTY, Source.CHECKPOINT) for place, expert in np.ndenumerate(own)]
     process.worker.load_experts(loads, None)
@@ -44,14 +44,18 @@ def serve(model, scratch, place, rank, shard, shards):
     checks = process.start_checks()
     process.await_others(RANKS * shards)
     whole = process.placement(tuple(range(RANKS)))
-    halves = {one: np.where(column % RANKS == one, column, EMPTY) for one, column in whole.columns.items()}
+    halves = {
+        one: np.where(expert_map % RANKS == one, expert_map, EMPTY) for one, expert_map in whole.expert_maps.items()
+    }
     process.join(1, whole.ranks, Placement(whole.experts, halves))
     together = generate(process.core, asked(rank), TOKENS)
     process.await_others(2 * RANKS * shards)
     process.leave()
     if rank:
         return {"together": together}
-    process.join(2, (rank,), Placement(whole.experts, {rank: shuffled(process, whole.columns[rank], shard, shards)}))
+    process.join(
+        2, (rank,), Placement(whole.experts, {rank: shuffled(process, whole.expert_maps[rank], shard, shards)})
+    )
     alone = []
     for prompt, said in zip(asked(rank), together, strict=True):
         beginning = [token for token, _ in said[:TAKEN_OVER_AT]]

@@ -22,9 +22,9 @@ def batches_of(encode):
     runner = SimpleNamespace(
         device=torch.device("cpu"), cudagraph_manager=None, model=SimpleNamespace(embed_multimodal=embed_multimodal)
     )
-    pictures = [torch.full((2, 4), float(shade)) for shade in range(3)]
-    items = [MultiModalKwargsItem({"pixels": MultiModalFieldElem(one, MultiModalBatchedField())}) for one in pictures]
-    assert torch.stack(encode(runner, [("image", item) for item in items])).equal(torch.stack(pictures))
+    images = [torch.full((2, 4), float(shade)) for shade in range(3)]
+    items = [MultiModalKwargsItem({"pixels": MultiModalFieldElem(one, MultiModalBatchedField())}) for one in images]
+    assert torch.stack(encode(runner, [("image", item) for item in items])).equal(torch.stack(images))
     return batches
 
 

@@ -284,7 +284,7 @@ class SlowWorld(ConsumerWorld):
                     self.plan()
                 self.complete()
         assert list(self.requests["r0"].all_token_ids) == self.truth["r0"]
-        return [line["event"] for line in logs].count("remote_blocks_given_up")
+        return [line["event"] for line in logs].count("remote_blocks_abandoned")
 
 
 @pytest.mark.parametrize("started", [False, True], ids=["planned", "begun"])

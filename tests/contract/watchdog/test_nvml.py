@@ -146,7 +146,7 @@ def test_xid_of_isolated_gpu_is_received(tmp_path: Path, simulated: tuple[Simula
             sim.latency(faulty, timedelta(seconds=0.14))
             until(lambda: faulty in watchdog.status()["driver"]["isolated"], "isolation", 15)
             os.kill(watchdog.status()["driver"]["children"]["events"], signal.SIGKILL)
-            until(lambda: len(watchdog.events("events_awaited")) > 1, "another listener", 15)
+            until(lambda: len(watchdog.events("nvml_events_registered")) > 1, "another listener", 15)
             since = time.time()
             until(lambda: watchdog.status()["written"] > since and watchdog.gpu(faulty)["listening"], "its events", 15)
         sim.xid(faulty, 79)

@@ -142,7 +142,7 @@ class FakeControlPlane:
         match action:
             case p.StartRank():
                 placement = initial(self._policy.experts, LAYERS, sorted({*action.members, action.rank}), action.slots)
-                self._expert_maps[action.rank] = to_expert_map(placement.columns[action.rank])
+                self._expert_maps[action.rank] = to_expert_map(placement.expert_maps[action.rank])
                 return [p.RankReady(action.rank, action.incarnation, LAYERS, self._expert_maps[action.rank])]
             case p.KillRank():
                 return [p.RankExited(action.rank, action.incarnation, "killed")]
@@ -152,11 +152,11 @@ class FakeControlPlane:
                 expert_map = self._expert_maps[action.rank]
                 return [p.RankFenced(action.rank, incarnations[action.rank], action.epoch, expert_map)]
             case p.Regroup():
-                self._expert_maps[action.rank] = to_expert_map(action.placement.columns[action.rank])
+                self._expert_maps[action.rank] = to_expert_map(action.placement.expert_maps[action.rank])
                 seconds = {"group": 0.0, "repair": 0.0}
                 return [p.RankRegrouped(action.rank, incarnations[action.rank], action.epoch, seconds)]
             case p.Respread():
-                self._expert_maps[action.rank] = expert_map = to_expert_map(action.placement.columns[action.rank])
+                self._expert_maps[action.rank] = expert_map = to_expert_map(action.placement.expert_maps[action.rank])
                 header = (action.rank, incarnations[action.rank], action.epoch, action.serial)
                 return [p.RankRespread(*header, expert_map, 0.0, 0)]
             case p.PlanSpread():

@@ -159,7 +159,7 @@ async def test_events_are_kept_up_to_a_limit(plane: Plane, client: httpx.AsyncCl
 
 
 async def test_experts(plane: Plane, client: httpx.AsyncClient) -> None:
-    plane.replies["column"] = {0: [[0, 1]], 3: [[2, 0]]}
+    plane.replies["expert_map"] = {0: [[0, 1]], 3: [[2, 0]]}
     assert (await client.get("/experts")).json() == {"ranks": {"0": [[0, 1]], "3": [[2, 0]]}}
 
 
@@ -193,7 +193,7 @@ async def test_experts_are_verified_in_chunks(plane, client):
 async def test_failed_rank_calls_return_503(
     plane: Plane, client: httpx.AsyncClient, path: str, error: Exception, message: str
 ) -> None:
-    plane.replies = {"column": error, "wrong_slots": error}
+    plane.replies = {"expert_map": error, "wrong_slots": error}
     response = await client.get(path)
     assert response.status_code == 503
     assert message in response.json()["error"]["message"]

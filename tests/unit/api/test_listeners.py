@@ -138,7 +138,7 @@ async def test_idle_connections_are_closed_when_fds_run_low(loop: str) -> None:
             assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         for _, connection in (*idle, (reader, writer)):
             connection.close()
-    assert len([line for line in log_lines if "descriptors_scarce" in line]) == 1
+    assert len([line for line in log_lines if "file_descriptors_low" in line]) == 1
     assert not [line for line in log_lines if "Traceback" in line]
 
 

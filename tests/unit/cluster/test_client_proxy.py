@@ -87,7 +87,7 @@ async def test_accepting_process_relays_without_a_pool(started, connect):
     await asyncio.to_thread(os.waitid, os.P_PID, started[1].pid, os.WEXITED | os.WNOWAIT)
     with structlog.testing.capture_logs() as logs:
         assert [await server_pid(await connect()) for _ in range(2)] == [os.getpid()] * 2
-    assert [entry["event"] for entry in logs] == ["carriers_gone"]
+    assert [entry["event"] for entry in logs] == ["client_proxy_exited"]
     await started[0].close()
 
 

@@ -30,7 +30,7 @@ class Shell:
         self.controller = Controller(policy, self.now, gpus)
         self.snapshot: p.ControllerSnapshot | None = None  # the last one saved
         self.actions = self.strip_snapshot(self.controller.start(self.now))
-        self.expert_maps = dict(self.first_placement().columns)
+        self.expert_maps = dict(self.first_placement().expert_maps)
         self.num_commands = 0
         self.auto_quiesce = True  # members respond to `Quiesce` immediately
         self.handled: set[object] = set()  # the drains, moves and stores that `settle` has responded to
@@ -83,7 +83,7 @@ class Shell:
         """Report the ranks as ready, with their initial experts."""
         for rank in ranks:
             members = self.start_of(rank).members
-            self.expert_maps[rank] = initial(self.policy.experts, LAYERS, members, self.policy.slots).columns[rank]
+            self.expert_maps[rank] = initial(self.policy.experts, LAYERS, members, self.policy.slots).expert_maps[rank]
         return self.send(*(p.RankReady(r, self.incarnation(r), LAYERS, self.expert_map(r)) for r in ranks))
 
     def exited(self, *ranks: int) -> list[p.Action]:
@@ -108,7 +108,7 @@ class Shell:
         seconds = {"group": 0.0, "repair": repair}
         for regroup in of(p.Regroup, self.actions):
             if regroup.epoch == epoch and regroup.rank in ranks:
-                self.expert_maps[regroup.rank] = regroup.placement.columns[regroup.rank]
+                self.expert_maps[regroup.rank] = regroup.placement.expert_maps[regroup.rank]
         actions = self.send(*(p.RankRegrouped(r, self.incarnation(r), epoch, seconds) for r in ranks))
         return actions + (self.tick() if self.controller.next_deadline() == self.now else [])
 
@@ -128,7 +128,7 @@ class Shell:
         actions = []
         for rank in ranks:
             move = of(p.Respread, self.actions)[-1]
-            self.expert_maps[rank] = move.placement.columns[rank]
+            self.expert_maps[rank] = move.placement.expert_maps[rank]
             expert_map = self.expert_map(rank)
             actions += self.send(p.RankRespread(*self.identity(rank), move.epoch, move.serial, expert_map, 0.1, 10))
         return actions

@@ -260,7 +260,7 @@ def test_copies_dropped_in_a_recovery_wait_for_the_next_group():
 def test_host_copies_follow_the_respread() -> None:
     shell = after_a_loss(replace(SPREADING, host_copies=True))
     [move, *_] = of(p.Respread, shell.tick())
-    last = next(rank for rank in (0, 1, 3, 4) if (move.placement.columns[rank] != shell.expert_maps[rank]).any())
+    last = next(rank for rank in (0, 1, 3, 4) if (move.placement.expert_maps[rank] != shell.expert_maps[rank]).any())
     shell.respread(*{0, 1, 3, 4} - {last})
     assert stores(shell) == []
     unmoved = p.RankRespread(*shell.identity(last), 2, move.serial, shell.expert_map(last), 0.1, 0)

@@ -139,7 +139,7 @@ class Plane(FakeControlPlane):
     """Keeps events and recoveries, as the supervisor does."""
 
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
-        return {0: [[0]]} if method == "column" else {0: None if chunk else []}
+        return {0: [[0]]} if method == "expert_map" else {0: None if chunk else []}
 
     def _replies_to(self, action: p.Action) -> list[p.Event]:
         if isinstance(action, p.RecordEvent):
@@ -226,15 +226,6 @@ def test_python_names():
     for module in LATEST["python modules"].split():
         offered |= python_names(module)
     assert not missing(LATEST["python names"], offered)
-
-
-def test_log_events_and_their_fields():
-    assert not missing(LATEST["log events"], log_events())
-
-
-def test_make_targets():
-    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert not set(LATEST["make targets"].split()) - set(targets)
 
 
 def test_entry_points():

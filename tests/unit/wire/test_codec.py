@@ -24,7 +24,7 @@ from elastic_daemon.wire.copy_messages import KnownCopies
 
 PLACEMENT = Placement(3, {0: np.array([[0, 1]]), 2: np.array([[2, -1]])})
 LOADS = (SlotLoad(2, 0, 1, 0, -1, Source.HOST), SlotLoad(2, 0, 0, 2, 1, Source.PEER))
-EXPERT_MAP = r.to_expert_map(PLACEMENT.columns[2])
+EXPERT_MAP = r.to_expert_map(PLACEMENT.expert_maps[2])
 SETTINGS = f.FrontendSettings(("one", "two"), None, True, 60.0, "info", 10, 5.0, 4096, 20.0, None, False)
 
 SNAPSHOT = p.ControllerSnapshot(
@@ -187,7 +187,7 @@ TO_RANK: Decoder[r.ToRank] = Decoder(r.ToRank)
         (b'["Fence"]', "length 2"),
         (b'["Fence", {"rank": 2}]', "Fence: .* missing required field `epoch`"),
         (b'["Fence", {"rank": 2, "epoch": "5"}]', r"Fence: Expected `int`, got `str` - at `\$.epoch`"),
-        (b'["Respread", {"rank": 2, "epoch": 5, "serial": 1, "placement": {"experts": 3, "columns": {}}}]', "rank"),
+        (b'["Respread", {"rank": 2, "epoch": 5, "serial": 1, "placement": {"experts": 3, "expert_maps": {}}}]', "rank"),
         (b"\xff", "malformed"),
     ],
 )

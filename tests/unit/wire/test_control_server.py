@@ -137,10 +137,10 @@ async def test_works_with_the_blocking_client(server: Server) -> None:
 
 async def test_replies_are_matched_by_id(server: Server) -> None:
     child, peer = await server.rank()
-    first = asyncio.create_task(peer.call("column"))
+    first = asyncio.create_task(peer.call("expert_map"))
     second = asyncio.create_task(peer.call("wrong_slots"))
     calls = [await child.receive_call(), await child.receive_call()]
-    assert [call.name for call in calls] == ["column", "wrong_slots"]
+    assert [call.name for call in calls] == ["expert_map", "wrong_slots"]
     child.send(Reply(calls[1].id, [[0, 1, 2]], None))
     child.send(Reply(calls[0].id, [[3]], None))
     assert (await first, await second) == ([[3]], [[0, 1, 2]])
@@ -149,7 +149,7 @@ async def test_replies_are_matched_by_id(server: Server) -> None:
 
 async def test_failed_call_raises(server: Server) -> None:
     child, peer = await server.rank(3)
-    call = asyncio.create_task(peer.call("column"))
+    call = asyncio.create_task(peer.call("expert_map"))
     child.send(Reply((await child.receive_call()).id, None, "ValueError: no"))
     with pytest.raises(RuntimeError, match="rank 3: ValueError: no"):
         await call
@@ -157,7 +157,7 @@ async def test_failed_call_raises(server: Server) -> None:
 
 async def test_call_to_a_dying_rank_raises(server: Server) -> None:
     child, peer = await server.rank(3)
-    call = asyncio.create_task(peer.call("column"))
+    call = asyncio.create_task(peer.call("expert_map"))
     await child.receive()
     child.writer.close()
     with pytest.raises(ControlClosed, match="rank 3"):
@@ -167,20 +167,20 @@ async def test_call_to_a_dying_rank_raises(server: Server) -> None:
 async def test_call_to_a_disconnected_rank_raises(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control_server, "CALL_TIMEOUT_S", 10.0)
     child, peer = await server.rank()
-    pending = asyncio.create_task(peer.call("column"))
+    pending = asyncio.create_task(peer.call("expert_map"))
     await child.receive()
     child.writer.close()
     with pytest.raises(ControlClosed):
         await pending
     with pytest.raises(ControlClosed):
-        await peer.call("column")
+        await peer.call("expert_map")
 
 
 async def test_call_times_out(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control_server, "CALL_TIMEOUT_S", 0.05)
     child, peer = await server.rank()
     with pytest.raises(TimeoutError):
-        await peer.call("column")
+        await peer.call("expert_map")
     late = await child.receive_call()
     child.send(Reply(late.id, 1, None))
     child.send(LOADED)
@@ -189,7 +189,7 @@ async def test_call_times_out(server: Server, monkeypatch: pytest.MonkeyPatch) -
 
 async def test_send_to_a_disconnected_rank_is_ignored(server: Server) -> None:
     child, peer = await server.rank()
-    call = asyncio.create_task(peer.call("column"))
+    call = asyncio.create_task(peer.call("expert_map"))
     await child.receive()
     child.writer.close()
     with pytest.raises(ControlClosed):
@@ -216,7 +216,7 @@ async def test_missing_field_closes_the_connection_and_is_logged(server: Server)
     assert [(line["event"], line["log_level"]) for line in logs] == [("message_refused", "error")]
     assert logs[0]["type"] == "RankFault" and "`error`" in logs[0]["error"]
     with pytest.raises(ControlClosed):
-        await peer.call("column")
+        await peer.call("expert_map")
 
 
 async def test_lines_above_the_asyncio_default_limit(server: Server) -> None:

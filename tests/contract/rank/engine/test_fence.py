@@ -95,13 +95,13 @@ def test_rank_that_lost_a_peer_keeps_its_connections_until_the_fence(core: Any, 
         fence_word.fence(5)
         core._instructions.put(p.Fence(1, 5))
 
-    for instruction in (Call(1, "column"), p.Quiesce(1, 4)):
+    for instruction in (Call(1, "expert_map"), p.Quiesce(1, 4)):
         core._instructions.put(instruction)
     timer = threading.Timer(0.3, fence)
     timer.start()
     ElasticFaultSentinel(core).on_fault(PeerLost("a connection broke"))
     timer.join()
-    assert events == [(p.RankFault, 4), ("column", 4), ("left", 5), ("parked", 5)]
+    assert events == [(p.RankFault, 4), ("expert_map", 4), ("left", 5), ("parked", 5)]
     assert core._instructions.get_nowait() == p.Fence(1, 5), "`park` responds to it"
     assert core._instructions.empty()
 

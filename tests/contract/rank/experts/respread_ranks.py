@@ -50,7 +50,7 @@ class ServingRank(GroupRank):
     def hold_experts(self, placement: Placement) -> None:
         """Load this rank's experts of `placement`, and set up EPLB."""
         self._rank = placement.ranks[self._groups.ep.rank_in_group]
-        expert_map = placement.columns[self._rank]
+        expert_map = placement.expert_maps[self._rank]
         self._weights = [
             [torch.stack(parts) for parts in zip(*(weights_of(layer, int(e)) for e in row), strict=True)]
             for layer, row in enumerate(expert_map)

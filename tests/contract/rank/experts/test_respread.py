@@ -27,7 +27,9 @@ pytestmark = pytest.mark.contract
 
 EXPERTS, LAYERS, SLOTS = 6, 3, 4
 INITIAL = initial(EXPERTS, LAYERS, (0, 2, 5), SLOTS)
-TARGET = Placement(EXPERTS, dict(zip(INITIAL.ranks, np.roll(list(INITIAL.columns.values()), 1, axis=0), strict=True)))
+TARGET = Placement(
+    EXPERTS, dict(zip(INITIAL.ranks, np.roll(list(INITIAL.expert_maps.values()), 1, axis=0), strict=True))
+)
 
 
 @pytest.fixture
@@ -71,7 +73,7 @@ def finish(group: list[RankProcess]) -> None:
 
 
 def assert_all_hold(group: list[RankProcess], placement: Placement) -> None:
-    for rank, expert_map in zip(group, placement.columns.values(), strict=True):
+    for rank, expert_map in zip(group, placement.expert_maps.values(), strict=True):
         status = state(rank)
         assert status["expert_map"] == expert_map.tolist()
         assert status["table"] == placement.physical_to_logical().tolist()
@@ -92,12 +94,12 @@ def test_move_starts_only_when_all_ranks_have_the_plan(group: list[RankProcess])
     wait_for_steps(group[0])
     finish(group)
     assert_all_hold(group, TARGET)
-    for rank, before, after in zip(group, INITIAL.columns.values(), TARGET.columns.values(), strict=True):
+    for rank, before, after in zip(group, INITIAL.expert_maps.values(), TARGET.expert_maps.values(), strict=True):
         status = state(rank)
         (report,) = status["sent"]
         assert isinstance(report, p.RankRespread)
         assert (report.epoch, report.serial) == (EPOCH, 1)
-        assert report.column == tuple(map(tuple, status["expert_map"]))
+        assert report.expert_map == tuple(map(tuple, status["expert_map"]))
         received = [(layer, int(e)) for layer in range(LAYERS) for e in set(after[layer]) - set(before[layer])]
         assert report.bytes == sum(part.nbytes for expert in received for part in weights_of(*expert)) > 0
         assert status["window"] == 0, "load statistics restart after a move"
@@ -116,7 +118,7 @@ def test_idle_ranks_step_until_the_move_is_complete(group: list[RankProcess]) ->
 
 def test_layers_with_disjoint_transfers_move_in_one_step(group):
     """Ranks 0 and 1 send each other an expert in different layers. The third layer needs rank 0 to send again."""
-    table = np.stack(list(INITIAL.columns.values()))
+    table = np.stack(list(INITIAL.expert_maps.values()))
     for layer, receiver in enumerate((1, 0, 2)):
         row = table[receiver, layer]
         row[:2] = min({*range(EXPERTS)} - {*row})  # twice, so that it is copied within the rank too
@@ -220,10 +222,10 @@ def test_loaded_slot_is_in_the_expert_map_immediately() -> None:
     table = torch.from_numpy(INITIAL.physical_to_logical())
     state.model_states["model"] = cast(EplbModelState, SimpleNamespace(physical_to_logical_map=table))
     state.record_loaded_slots(1, SLOTS, [SlotAssignment(2, 3, 77)])
-    expected = INITIAL.columns[INITIAL.ranks[1]].copy()
+    expected = INITIAL.expert_maps[INITIAL.ranks[1]].copy()
     expected[2, 3] = 77
     assert state.get_expert_map(1, SLOTS).tolist() == expected.tolist()
-    assert state.get_expert_map(0, SLOTS).tolist() == INITIAL.columns[INITIAL.ranks[0]].tolist()
+    assert state.get_expert_map(0, SLOTS).tolist() == INITIAL.expert_maps[INITIAL.ranks[0]].tolist()
 
 
 @pytest.mark.parametrize(("ranks", "num_replicas"), [(21, 20), (3, 16)], ids=["all", "more-than-ranks"])

@@ -70,7 +70,7 @@ def test_missing_entry_point_is_only_logged(monkeypatch):
     monkeypatch.setattr(compilation, "enable_stack_dumps", lambda: None)
     with capture_logs() as logs:
         compilation.CompileMonitor(NullHeartbeatPage(), int).install_hooks(serving=False)
-    assert [(entry["event"], entry["compiler"]) for entry in logs] == [("compiler_not_watched", "library")] * 2
+    assert [(entry["event"], entry["compiler"]) for entry in logs] == [("compiler_hook_failed", "library")] * 2
 
 
 @pytest.mark.parametrize(("max_s", "reported"), [(60, True), (0, False)])

@@ -20,7 +20,7 @@ def placement_of(experts: int, *layers: Mapping[int, list[int]]) -> Placement:
 
 
 def holders(placement: Placement, layer: int, expert: int) -> set[int]:
-    return {rank for rank, expert_map in placement.columns.items() if expert in expert_map[layer]}
+    return {rank for rank, expert_map in placement.expert_maps.items() if expert in expert_map[layer]}
 
 
 def pairs(placement: Placement) -> Iterable[tuple[int, int]]:
@@ -76,7 +76,7 @@ def check_steps(start: Placement, plan: RepairPlan) -> None:
             layer, before = load.layer, current
         if load.evicts != EMPTY:
             assert len(holders(current, load.layer, load.evicts)) > 1 or (
-                np.count_nonzero(current.columns[load.rank][load.layer] == load.evicts) > 1
+                np.count_nonzero(current.expert_maps[load.rank][load.layer] == load.evicts) > 1
             )
         sources = holders(before, load.layer, load.expert)
         assert (load.source is Source.PEER) == bool(sources)
@@ -84,6 +84,6 @@ def check_steps(start: Placement, plan: RepairPlan) -> None:
         assert load.evicts == EMPTY or holders(current, load.layer, load.evicts)
     assert current == plan.placement
     for load in plan.loads:  # no new duplicates within a rank
-        count = np.count_nonzero(current.columns[load.rank][load.layer] == load.expert)
-        previous_count = np.count_nonzero(start.columns[load.rank][load.layer] == load.expert)
+        count = np.count_nonzero(current.expert_maps[load.rank][load.layer] == load.expert)
+        previous_count = np.count_nonzero(start.expert_maps[load.rank][load.layer] == load.expert)
         assert count <= max(int(previous_count), 1) or start.slots_per_rank > start.experts

@@ -83,8 +83,8 @@ def large(draw: st.DrawFn) -> tuple[Placement, list[int], npt.NDArray[np.float64
 
 
 def started(placement: Placement, members: list[int]) -> Placement:
-    new = dict.fromkeys(set(members) - set(placement.ranks), placement.empty_column())
-    return placement.with_columns(new).restricted(members)
+    new = dict.fromkeys(set(members) - set(placement.ranks), placement.empty_expert_map())
+    return placement.with_expert_maps(new).restricted(members)
 
 
 def guaranteed(placement: Placement, ranks: int) -> int:
@@ -297,7 +297,7 @@ def test_evacuate_gives_the_remaining_ranks_every_expert(placement: Placement, d
     plan = evacuate(placement, leaving)
     check_steps(placement, respread(placement, placement.ranks))
     assert missing(plan.placement.restricted(staying)) == ()
-    assert all(np.array_equal(plan.placement.columns[r], placement.columns[r]) for r in leaving)
+    assert all(np.array_equal(plan.placement.expert_maps[r], placement.expert_maps[r]) for r in leaving)
     assert plan.placement == placement.after(plan.loads)
     assert len(plan.loads) == len(missing(placement.restricted(staying)))
     for load in plan.loads:

@@ -59,7 +59,7 @@ def test_a_node_loads_as_many_of_its_copies_as_its_slots_allow(case, data):
     on_node = {rank for rank in survivors if hosts[rank] == "b"}
     from_host = Counter(load.layer for load in plan.loads if load.source is Source.HOST)
     for layer in range(placement.layers):
-        held = {expert for rank in on_node for expert in start.columns[rank][layer].tolist()} - {EMPTY}
+        held = {expert for rank in on_node for expert in start.expert_maps[rank][layer].tolist()} - {EMPTY}
         spare = len(on_node) * start.slots_per_rank - sum(holders(start, layer, expert) <= on_node for expert in held)
         wanted = sum(pair[0] == layer and pair in stored["b"] for pair in missing(start))
         assert from_host[layer] == min(spare, wanted)

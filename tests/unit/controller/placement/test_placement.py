@@ -55,7 +55,7 @@ def test_copies_and_single_copies_match_brute_force(placement: Placement) -> Non
         assert counted[layer, expert] == len(ranks)
         if len(ranks) == 1:
             (rank,) = ranks
-            single.append((rank, layer, placement.columns[rank][layer].tolist().index(expert), expert))
+            single.append((rank, layer, placement.expert_maps[rank][layer].tolist().index(expert), expert))
     assert single_copies(placement) == single
 
 
@@ -89,8 +89,8 @@ def test_physical_ids_follow_dense_rank_order() -> None:
 def test_subsets_and_replacements() -> None:
     placement = placement_of(3, {0: [0, 1], 4: [1, 2], 7: [2, 0]})
     assert placement.without([4, 9]) == placement.restricted([7, 0]) == placement_of(3, {0: [0, 1], 7: [2, 0]})
-    grown = placement.without([4]).with_columns({4: placement.empty_column()})
-    assert grown.columns[4].tolist() == [[EMPTY, EMPTY]]
+    grown = placement.without([4]).with_expert_maps({4: placement.empty_expert_map()})
+    assert grown.expert_maps[4].tolist() == [[EMPTY, EMPTY]]
     with pytest.raises(PlacementError, match=r"\[5\].*\[0, 4, 7\]"):
         placement.restricted([0, 5])
     with pytest.raises(PlacementError, match="shape"):
@@ -111,13 +111,13 @@ def test_expert_maps_are_copied_and_read_only() -> None:
     source = np.array([[0, 1]])
     placement = Placement(2, {0: source})
     source[0, 0] = 1
-    assert placement.columns[0].tolist() == [[0, 1]]
+    assert placement.expert_maps[0].tolist() == [[0, 1]]
     with pytest.raises(ValueError, match="read-only"):
-        placement.columns[0][0, 0] = 1
+        placement.expert_maps[0][0, 0] = 1
 
 
 @pytest.mark.parametrize(
-    ("columns", "message"),
+    ("expert_maps", "message"),
     [
         ({}, "shape"),
         ({0: [[0, 1]], 1: [[0]]}, r"\(1, 1\), \(1, 2\)"),
@@ -130,24 +130,24 @@ def test_expert_maps_are_copied_and_read_only() -> None:
         ({-1: [[0, 1]]}, "rank -1: "),
     ],
 )
-def test_invalid_expert_maps_are_rejected(columns: dict[int, list[list[int]]], message: str) -> None:
+def test_invalid_expert_maps_are_rejected(expert_maps: dict[int, list[list[int]]], message: str) -> None:
     with pytest.raises(PlacementError, match=message):
-        Placement(2, columns)
+        Placement(2, expert_maps)
 
 
 @given(st.one_of(fresh(), arbitrary()))
 def test_equality(placement: Placement) -> None:
     rebuilt = Placement(
-        placement.experts, {rank: expert_map.tolist() for rank, expert_map in placement.columns.items()}
+        placement.experts, {rank: expert_map.tolist() for rank, expert_map in placement.expert_maps.items()}
     )
     assert rebuilt == placement
     assert hash(rebuilt) == hash(placement)
-    assert all(expert_map.dtype == np.int64 for expert_map in rebuilt.columns.values())
+    assert all(expert_map.dtype == np.int64 for expert_map in rebuilt.expert_maps.values())
     rank = placement.ranks[0]
-    changed = placement.columns[rank].copy()
+    changed = placement.expert_maps[rank].copy()
     changed[0, 0] = EMPTY if changed[0, 0] != EMPTY else 0
-    assert placement.with_columns({rank: changed}) != placement
-    assert Placement(placement.experts + 1, placement.columns) != placement
+    assert placement.with_expert_maps({rank: changed}) != placement
+    assert Placement(placement.experts + 1, placement.expert_maps) != placement
     assert placement != "something else"
 
 
@@ -204,7 +204,7 @@ def test_initial_has_no_mirror_partner(experts: int, ranks: int, data: st.DataOb
     for layer, lost in itertools.product(range(2), placement.ranks):
         load = dict.fromkeys(placement.ranks, 0.0)
         replicated = 0
-        for expert in placement.columns[lost][layer].tolist():
+        for expert in placement.expert_maps[lost][layer].tolist():
             others = holders(placement, layer, expert) - {lost}
             replicated += bool(others)
             for rank in others:
@@ -246,7 +246,7 @@ def test_repair_restores_coverage_with_fewest_loads(case: tuple[Placement, list[
     changed = {
         (rank, layer, slot)
         for rank in start.ranks
-        for layer, slot in np.argwhere(start.columns[rank] != plan.placement.columns[rank]).tolist()
+        for layer, slot in np.argwhere(start.expert_maps[rank] != plan.placement.expert_maps[rank]).tolist()
     }
     assert changed == {(load.rank, load.layer, load.slot) for load in plan.loads}
     assert repair(placement, reversed(survivors), sorted(host_copies)) == plan
@@ -259,11 +259,11 @@ def test_repair_evicts_the_experts_with_the_most_copies(case: tuple[Placement, l
     start, plan = placement.restricted(survivors), repair(placement, survivors)
     before, left = copies(start), copies(plan.placement)
     for load in plan.loads:
-        if load.evicts == EMPTY or load.evicts in plan.placement.columns[load.rank][load.layer]:
+        if load.evicts == EMPTY or load.evicts in plan.placement.expert_maps[load.rank][load.layer]:
             continue  # this load cost no copy
         assert before[load.layer].max() >= 2
         assert left[load.layer].max() <= left[load.layer, load.evicts] + 1
-        for expert_map in plan.placement.columns.values():
+        for expert_map in plan.placement.expert_maps.values():
             assert EMPTY not in expert_map[load.layer]
             assert len(set(expert_map[load.layer].tolist())) == placement.slots_per_rank
 

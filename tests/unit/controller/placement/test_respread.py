@@ -34,7 +34,7 @@ from tests.unit.controller.placement.placements import check_steps, fresh, no_de
 def test_respread_reaches_the_best_safety_step_by_step(case: tuple[Placement, list[int]]) -> None:
     placement, members = case
     new_ranks = set(members) - set(placement.ranks)
-    start = placement.with_columns(dict.fromkeys(new_ranks, placement.empty_column())).restricted(members)
+    start = placement.with_expert_maps(dict.fromkeys(new_ranks, placement.empty_expert_map())).restricted(members)
     plan = respread(placement, members)
     check_steps(start, plan)
     min_copies = min(len(members), len(members) * placement.slots_per_rank // placement.experts)
@@ -83,16 +83,16 @@ def test_respread_moves_an_expert_aside_when_the_free_slot_is_on_the_wrong_rank(
 def test_respread_fills_empty_slots_with_the_rarest_experts() -> None:
     # Expert 0 has two copies already; 1 and 2 come from different ranks, so that rank 3 mirrors neither.
     placement = placement_of(5, {0: [0, 1], 1: [2, 3], 2: [4, 0]})
-    assert respread(placement, range(4)).placement.columns[3].tolist() == [[1, 2]]
+    assert respread(placement, range(4)).placement.expert_maps[3].tolist() == [[1, 2]]
     # Experts 0 and 1 are the rarest, but a duplicate on rank 0 would add no safety.
     placement = placement_of(4, {0: [0, 1, EMPTY], 1: [2, 3, 0], 2: [2, 3, 0], 3: [2, 3, 1], 4: [2, 3, 1]})
-    assert respread(placement, range(5)).placement.columns[0].tolist() == [[0, 1, 2]]
+    assert respread(placement, range(5)).placement.expert_maps[0].tolist() == [[0, 1, 2]]
 
 
 def test_joining_rank_with_its_planned_experts_needs_no_transfer() -> None:
     survivors = initial(experts=16, layers=3, ranks=range(4), slots=8).without([2])
-    expert_map = respread(survivors, range(4)).placement.columns[2]
-    assert respread(survivors.with_columns({2: expert_map}), range(4)).loads == ()
+    expert_map = respread(survivors, range(4)).placement.expert_maps[2]
+    assert respread(survivors.with_expert_maps({2: expert_map}), range(4)).loads == ()
 
 
 def test_joining_ranks_do_not_mirror_old_ones() -> None:
@@ -102,7 +102,7 @@ def test_joining_ranks_do_not_mirror_old_ones() -> None:
     grown = respread(survivors, range(4)).placement
     for layer in range(2):
         for old, new in itertools.product((1, 2), (0, 3)):
-            assert len(set(grown.columns[old][layer]) & set(grown.columns[new][layer])) == 4
+            assert len(set(grown.expert_maps[old][layer]) & set(grown.expert_maps[new][layer])) == 4
 
 
 def test_the_bundled_model_loses_two_ranks_and_gets_them_back() -> None:

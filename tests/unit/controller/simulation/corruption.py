@@ -200,7 +200,7 @@ class Corrupted(World):
     def check_reload(self, action: p.Regroup) -> None:
         identity = self.processes[action.rank].identity
         if (finding := self.findings.get(identity)) is not None and (identity, finding.serial) in self.reported:
-            held = {slot for slot in finding.slots if action.placement.columns[action.rank][slot] != EMPTY}
+            held = {slot for slot in finding.slots if action.placement.expert_maps[action.rank][slot] != EMPTY}
             assert not finding.dense and held <= {(load.layer, load.slot) for load in action.loads}, "keeps damage"
 
     def check_doubts(self, action: p.Regroup) -> None:

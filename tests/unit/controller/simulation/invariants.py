@@ -275,7 +275,7 @@ class InvariantChecker:
             assert load.source is not Source.HOST or (load.layer, load.expert) in stored, "not in this node's memory"
             assert expert_map[load.layer][load.slot] == load.evicts
             expert_map[load.layer][load.slot] = load.expert
-        assert expert_map == placement.columns[action.rank].tolist(), "placement differs from what the rank holds"
+        assert expert_map == placement.expert_maps[action.rank].tolist(), "placement differs from what the rank holds"
 
     def is_reload(self, load: SlotLoad) -> bool:
         """Return True if the slot has been damaged."""

@@ -144,7 +144,7 @@ class Serving:
         layers = self.rng.randint(0, world.layers) if world.should_fail(5) else world.layers
         for peer, move in zip(group, moves, strict=True):
             for layer in range(layers):
-                peer.expert_map[layer] = move.placement.columns[peer.rank][layer].tolist()
+                peer.expert_map[layer] = move.placement.expert_maps[peer.rank][layer].tolist()
             if layers == world.layers:
                 peer.move = None
                 expert_map = peer.frozen_expert_map

@@ -210,7 +210,7 @@ class World:
         elif isinstance(message, p.StartRank):
             used = {gpu for rank in agent.ranks.values() for gpu in rank.gpus}
             assert used.isdisjoint(message.gpus) and message.rank not in agent.ranks, "two ranks in one place"
-            experts = initial(EXPERTS, 1, message.members, message.slots).columns[message.rank][0].tolist()
+            experts = initial(EXPERTS, 1, message.members, message.slots).expert_maps[message.rank][0].tolist()
             rank = agent.ranks[message.rank] = Rank((message.rank, message.incarnation), message.gpus, experts)
             self.later(self.rng.uniform(0.1, 1.0), self.on_built, agent, rank)
         elif (rank := agent.ranks.get(message.rank)) is not None:

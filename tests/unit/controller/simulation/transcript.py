@@ -9,7 +9,18 @@ from typing import Any
 from elastic_daemon.controller import protocol as p
 from tests.unit.controller.driver import Shell
 
-HIDDEN = {"at", "dump_stacks", "corrupted", "rank", "incarnation", "placement", "column", "loads", "identity", "report"}
+HIDDEN = {
+    "at",
+    "dump_stacks",
+    "corrupted",
+    "rank",
+    "incarnation",
+    "placement",
+    "expert_map",
+    "loads",
+    "identity",
+    "report",
+}
 """Fields that are omitted because they are shown elsewhere, or too long."""
 
 FENCE_S, REGROUP_S, START_S = 0.01, 0.02, 8.0

@@ -255,7 +255,7 @@ class World(InvariantChecker):
         others = {gpu for other in self.processes.values() if other.identity not in self.dead for gpu in other.gpus}
         assert others.isdisjoint(gpus), f"starts on {gpus}, which another rank uses"
         plan = first_placement(self.policy.experts, self.layers, action.members, action.slots)
-        process = Process(action.rank, action.incarnation, plan.columns[action.rank].tolist(), gpus=gpus)
+        process = Process(action.rank, action.incarnation, plan.expert_maps[action.rank].tolist(), gpus=gpus)
         self.processes[action.rank] = process
         self.faults.trigger_trap("StartRank", process)
         if self.should_fail(5):

@@ -1,7 +1,7 @@
 """Build and load the scaled-down model of each published command with vLLM's CUDA build, without a GPU.
 
     make test-cuda-build STAGES=load
-    .venv/cuda-build/bin/python scripts/load_twins.py [MODEL ...]
+    .venv/cuda-build/bin/python scripts/load_scaled_down.py [MODEL ...]
 
 The fake driver is that of `configure_published.py`. Shard 0 of rank 0 builds its models in host memory, loads them,
 and reloads all its experts as after a loss. No kernel runs, so the weights keep the checkpoint's layout.
@@ -92,7 +92,7 @@ def load_one(published: Published, scratch: Path) -> int:
             loaded = load_draft_model(build_draft_config(config, None), speculative.draft_model_config, "", loaded)
         for layer in loaded.experts.moe_layers:
             type(layer.routed_experts.quant_method).process_weights_after_loading = lambda *_: None
-        expert_map = loaded.placement.columns[0][:, : plan.slots_per_shard]
+        expert_map = loaded.placement.expert_maps[0][:, : plan.slots_per_shard]
         # Most kernels would need no plan.
         with mock.patch.object(direct_load, "build_permutation_plans", return_value={}):
             direct = direct_load.DirectLoader.create(loaded.slots, expert_map, 1)
