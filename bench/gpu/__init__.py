@@ -1,1 +1,1 @@
-"""GPU microbenchmarks, and generators of test checkpoints."""
+"""The raw bandwidth of a GPU, and generators of test checkpoints."""

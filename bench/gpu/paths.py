@@ -18,8 +18,10 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bench.gpu.nccl_pair import start_nccl_pair
+from bench.gpu_drill.session import GPU_ENVIRONMENT
+from bench.lib.child_process import spawn_child
 from bench.lib.cli import make_base_parser, write_json
+from elastic_daemon.node.processes.launcher import CHILD_ENV_DEFAULTS
 
 CHUNK_BYTES, NUM_CHUNKS = 8 << 20, 256
 TRANSFER_BYTES = 256 << 20
@@ -85,8 +87,15 @@ def peer_bandwidth() -> float:
     """Return the GB/s that one GPU receives. A GPU that hosts both peers receives the bytes of both."""
     import torch
 
-    with start_nccl_pair(run_peer) as peers:
-        per_peer = min(float(peer.receive(PEER_TIMEOUT_S)) for peer in peers)
+    for name, value in {**CHILD_ENV_DEFAULTS, **GPU_ENVIRONMENT}.items():  # the same NCCL settings as ranks
+        os.environ.setdefault(name, value)
+    with tempfile.TemporaryDirectory() as directory:
+        peers = [spawn_child(run_peer, f"{directory}/store", position) for position in range(2)]
+        try:
+            per_peer = min(float(peer.receive(PEER_TIMEOUT_S)) for peer in peers)
+        finally:
+            for peer in peers:
+                peer.kill()
     return per_peer if torch.cuda.device_count() > 1 else 2 * per_peer
 
 

@@ -117,11 +117,6 @@ HELP_COMMAND = r"elastic-daemon COMMAND --help"
 BENCH_COMMAND = r"(\.venv/bin/)?python -m (?P<module>bench(?:\.\w+)+)"
 BENCH_SMOKE_ARGS = {
     "bench.placement": ("--trials", "1"),  # the test also reduces it to two layers
-    "bench.balance": ("--help",),  # tests/unit/controller/placement/test_balance.py and test_tally.py compute its rows
-    "bench.heartbeat_cost": ("--seconds", "0.02"),
-    "bench.expert_copies": ("--mib", "1", "--experts", "2", "--passes", "1"),
-    "bench.links": ("--help",),  # tests/unit/cluster/test_client_proxy.py runs it
-    "bench.gpu.draws": ("--streams", "1", "--tokens", "2"),
     "bench.gpu_drill": ("--list",),  # tests/e2e/drills/test_gpu_drill.py runs it on CPU ranks
     "bench.recovery": ("--help",),  # this and the following take minutes
     "bench.recovery_plot": ("--help",),
@@ -137,7 +132,6 @@ BENCH_SMOKE_ARGS = {
     "bench.chaos": ("--help",),
     "bench.parameters": ("--help",),
     "bench.straggler": ("--help",),
-    "bench.control_plane": ("--help",),
     "bench.frontend_restart": ("--help",),
     "bench.request_cost": ("--help",),
     "bench.supervisor_restart": ("--help",),
@@ -148,10 +142,8 @@ BENCH_SMOKE_ARGS = {
     "bench.kv_pool_cost": ("--help",),
     "bench.integrity_cost": ("--help",),
     "bench.routing": ("--help",),
-    "bench.gpu.aborts": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # writes gigabytes
-    "bench.gpu.queued": ("--help",),  # needs a GPU
     "bench.gpu.paths": ("--help",),  # needs a GPU
 }
 """The arguments that each benchmark is run with. Its documented arguments are only parsed."""

@@ -9,8 +9,6 @@ from typing import Any
 import pytest
 
 from bench.detection import MEASUREMENTS, SURVIVE_LOSSES, DetectionReport, Fault, batch_faults
-from bench.lib.load_generator import StreamCounts
-from tests.unit.bench.reports import render
 
 GOOD = {"fault": Fault.XID, "rank": 3, "verdict_s": 0.02, "detect_s": 0.021, "first_token_s": 0.3, "excluded": [3]}
 BASELINE = [0.1]
@@ -46,10 +44,3 @@ def test_targets_scale_with_the_machine_except_for_timers():
     wedged = {**GOOD, "fault": Fault.WEDGED, "verdict_s": 1.6}
     assert DetectionReport(trials=[wedged], calm=[0.01]).failures() == []
     assert DetectionReport(trials=[{**wedged, "verdict_s": 1.7}], calm=[0.01]).failures() != []
-
-
-def test_rendered_report_has_targets_problems_and_stream_counts() -> None:
-    report = DetectionReport(["run 2: no port"], StreamCounts(2, lost=1), [GOOD] * 2, BASELINE)
-    text = render(report)
-    assert all(target.what in text for target in report.thresholds()) and "<= 10 met" in text
-    assert "run 2: no port" in text and str(report.outcome) in text

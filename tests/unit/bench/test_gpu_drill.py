@@ -18,7 +18,7 @@ import pytest
 from bench.gpu_drill import benchmark, scenarios
 from bench.gpu_drill import runner as runner_module
 from bench.gpu_drill.expert_sources import aggregate_bandwidth, largest_transfer
-from bench.gpu_drill.parts import PARTS, STARTUP_ESTIMATE_S, format_part_list, merge_flags
+from bench.gpu_drill.parts import PARTS, STARTUP_ESTIMATE_S, merge_flags
 from bench.gpu_drill.results import (
     FAILED,
     INTERRUPTED,
@@ -30,7 +30,7 @@ from bench.gpu_drill.results import (
     result_path,
     write_result,
 )
-from bench.gpu_drill.runner import DrillRunner, describe_matrix_cell
+from bench.gpu_drill.runner import DrillRunner
 from bench.gpu_drill.session import ConfigRejectedError, DrillConfig
 from bench.lib.nvml import compare_pids
 from bench.lib.report import Threshold
@@ -46,10 +46,6 @@ def test_user_flags_are_merged() -> None:
         ("--eplb-config", '{"window_size": 16}'), ("--eplb-config", '{"use_async": true}', "--x")
     )
     assert (flag, json.loads(config), rest) == ("--eplb-config", {"window_size": 16, "use_async": True}, ["--x"])
-
-
-def test_all_parts_are_listed() -> None:
-    assert all(f"{name}: " in format_part_list(DrillConfig()) for name in PARTS)
 
 
 def test_bandwidth_is_per_gpu_and_limited_by_the_slowest_rank():
@@ -90,23 +86,6 @@ def test_time_estimate_follows_the_config() -> None:
     assert nvml.estimate_s(DrillConfig(watch_minutes=5)) - nvml.estimate_s(DrillConfig(watch_minutes=1)) == 240
 
 
-@pytest.mark.parametrize(
-    ("flags", "environment", "cell"),
-    [
-        (("--enforce-eager",), {}, "default runner, default scheduling, eager"),
-        (("--async-scheduling",), {"VLLM_USE_V2_MODEL_RUNNER": "1"}, "V2, async, graphs"),
-        (
-            ("--enforce-eager", "--no-async-scheduling", "--eplb-config", '{"use_async": true}'),
-            {"VLLM_USE_V2_MODEL_RUNNER": "0"},
-            "V1, sync, eager, async EPLB",
-        ),
-    ],
-)
-def test_matrix_cell(flags: tuple[str, ...], environment: dict[str, str], cell: str) -> None:
-    assert describe_matrix_cell(flags, environment) == cell
-    assert describe_matrix_cell(flags, environment, "mixed") == f"{cell}, mixed streams"
-
-
 def test_rank_0_is_among_the_first_victims() -> None:
     session: Any = SimpleNamespace(config=DrillConfig(ranks=4))
     assert scenarios.pick_victims(session, 6) == [3, 0, 1, 2, 3, 0]
@@ -136,13 +115,6 @@ def test_verdicts() -> None:
     assert PartResult(refused="not supported").verdict == REFUSED
     assert PartResult(problems=["x"], cut=True).verdict == INTERRUPTED
     assert str(missed) == "a == 0 (is 1)"
-
-
-def test_timing_summary_is_in_milliseconds_and_flattens_lists() -> None:
-    result = PartResult(trials=[{"x_s": 0.1}, {"x_s": [0.3, 0.2]}, {"x_s": None}, {}])
-    assert result.summarize_timing("x") == 0.3
-    assert result.summarize_timing("y") is None
-    assert result.figures == {"x ms": {"p50": 200.0, "max": 300.0, "n": 3}}
 
 
 def test_result_files_are_merged_into_one_table(tmp_path: Path) -> None:

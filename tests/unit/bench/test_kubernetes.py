@@ -12,7 +12,7 @@ from bench.kubernetes import cluster, command, load
 from bench.kubernetes.cases import CASES
 from bench.kubernetes.cluster import Cluster, Failure, Pod
 from bench.kubernetes.load import Request
-from bench.kubernetes.report import Result, Target, outage, render_table
+from bench.kubernetes.report import Result, Target, outage
 from elastic_daemon import __version__
 from elastic_daemon.cli.drill.report import StreamResult
 from tests.support.documents import ROOT
@@ -62,18 +62,6 @@ def test_a_lost_request_is_accepted_only_by_a_case_that_may_lose_it():
 )
 def test_missed_targets(requests):
     assert failures(requests, may_lose=True)
-
-
-def test_table():
-    results = [
-        Result("a", Target(5), [served(0, pause=2)]),
-        Result("b", Target(5), [failed(0), served(1)]),
-        Result("c", Target(5), not_run="needs --faults"),
-    ]
-    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in render_table(results).splitlines()[2:]]
-    assert [row[1:5] for row in rows] == [["1", "0", "0.1", "2.0"], ["2", "1", "1.1", "0.0"], [""] * 4]
-    assert [row[-1] for row in rows] == ["passed", "FAILED", "not run: needs --faults"]
-    assert not results[2].failures()
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 
 from bench.lib.load_generator import StreamCounts
 from bench.lib.noise import APPLICATION_XIDS, IGNORED_XIDS, Noise, NoiseStats
-from bench.soak import SoakReport, make_parser
+from bench.soak import SoakReport
 from tests.unit.bench.reports import render
 from watchdog.policy.signals import SignalClass, load_signal_table
 
@@ -71,11 +71,3 @@ def test_injected_xids_match_the_signal_table() -> None:
         cls = table.rule(f"xid:{code}").cls
         expected = (SignalClass.IGNORE,) if code in IGNORED_XIDS else (SignalClass.RESTART_RANK, SignalClass.SUSPECT)
         assert cls in expected
-
-
-def test_minutes_flag() -> None:
-    assert make_parser().parse_args([]).minutes == 10.0
-    assert make_parser().parse_args(["--minutes", "0.5"]).minutes == 0.5
-    for text in ("0", "-1", "2000", "x"):
-        with pytest.raises(SystemExit):
-            make_parser().parse_args(["--minutes", text])

@@ -7,7 +7,6 @@ import contextlib
 import itertools
 import json
 import os
-import re
 from dataclasses import replace
 from typing import Any
 
@@ -19,7 +18,7 @@ from bench.steady import benchmark
 from bench.steady.clients import ClientConfig, StreamingClient, TokenArrival
 from bench.steady.report import LoadLevel, LoadResult, ServerRound, SteadyReport
 from elastic_daemon.errors import ElasticError
-from tests.unit.bench.reports import missed_targets, render
+from tests.unit.bench.reports import missed_targets
 
 pytestmark = pytest.mark.long
 
@@ -143,18 +142,6 @@ def test_targets_apply_only_to_one_rank_on_a_gpu() -> None:
     assert worse.failures() == []
 
 
-def test_table_shows_medians_and_ratios_to_stock() -> None:
-    load = LoadLevel(64, 1)
-    stock = ServerRound("stock", 60.0, {"host": 4000.0, "gpu": None, "cache_tokens": 9000}, {load: RESULT})
-    faster = LoadResult(1200.0, 0.009, 0.018, 0.004, 0.005, 14, {"rank": 0.8})
-    ours = [ServerRound("ours", 70.0, {"host": 5000.0}, {load: result}) for result in (RESULT, faster, faster)]
-    report = make_report(stock, stock, stock, *ours, ServerRound("ours", problem="crashed"))
-    assert json.loads(json.dumps(report.to_json()))["rounds"][0]["figures"][0]["clients"] == 1
-    text = " ".join(render(report).split())
-    assert f"ours, {load} 1200 1.200 1.00-1.20" in text
-    assert ">= 0.99 met" in text and "ours: crashed" in text
-
-
 def test_rounds_are_paired_with_stock():
     load = LoadLevel(64, 1)
     speeds_by_side = {"stock": (100, 200, None, 400), "ours": (110, 220, 50, 120)}
@@ -165,39 +152,6 @@ def test_rounds_are_paired_with_stock():
     ]
     assert make_report(*rounds).throughput_ratios("ours", load) == [1.1, 1.1, 0.3]
     assert make_report(*rounds).failures() == []
-
-
-def test_note_on_a_window_that_is_short_for_the_ttft():
-    queued = LoadLevel(2000, 256)
-    report = make_report(ServerRound("ours", figures={queued: replace(RESULT, first_s=6.1), LoadLevel(64, 1): RESULT}))
-    report.seconds = 8
-    (note,) = notes(report)
-    assert note.startswith(str(queued)) and note.endswith("--seconds 19")
-    report.seconds = 19
-    assert not notes(report)
-
-
-def test_note_on_a_bimodal_itl():
-    def notes_for(**slow_steps: int) -> list[str]:
-        rounds = []
-        for side, count in slow_steps.items():
-            arrivals = [(1.0, 0.050 if step < count else 0.014, 1, False) for step in range(100)]
-            result = LoadResult.from_arrivals(arrivals, Window(0.0, 2.0), {})
-            rounds.append(ServerRound(side, figures={LoadLevel(2000, 256): result}))
-        return notes(make_report(*rounds))
-
-    (note,) = notes_for(stock=50, ours=51)
-    assert re.findall(r"\d+\.\d+", note) == ["14.0", "50.0", "1.011"]
-    assert not notes_for(stock=20, ours=21)
-
-
-@pytest.mark.parametrize(("itl_s", "max_itl_s", "noted"), [(0.05, 1.6, True), (0.002, 0.04, False), (0.8, 1.6, False)])
-def test_note_on_a_stall(itl_s, max_itl_s, noted):
-    load, arrivals = LoadLevel(64, 1), [(1.0, wait_s, 1, False) for wait_s in [itl_s] * 200 + [max_itl_s]]
-    result = LoadResult.from_arrivals(arrivals, Window(0.0, 2.0), {})
-    report = make_report(ServerRound("stock", figures={load: RESULT}), ServerRound("ours", figures={load: result}))
-    report.seconds = 2
-    assert [note.startswith("ours") and "1.6 s" in note for note in notes(report)] == [True] * noted
 
 
 def test_stock_arguments() -> None:

@@ -2,12 +2,9 @@
 
 import asyncio
 import contextlib
-import json
 import os
 import signal
 import socket
-import subprocess
-import sys
 
 import psutil
 import pytest
@@ -16,7 +13,6 @@ import structlog
 from elastic_daemon.cluster import client_proxy
 from elastic_daemon.cluster.client_proxy import ClientProxyPool
 from elastic_daemon.cluster.relay import StreamPair
-from tests.support import tools
 
 
 async def reply_with_pid(connection, activity):
@@ -99,10 +95,3 @@ async def test_pool_exits_after_the_last_response(started, connect):
     await asyncio.wait_for(closing, 30)
     assert started[1].wait(30) == 0
     assert await server_pid(client) == 0
-
-
-def test_links_benchmark_relays_tokens(tmp_path):
-    tools.require("openssl")
-    smallest = ("--streams", "4", "--rate", "100", "--seconds", "1", "--json", str(tmp_path / "result"))
-    subprocess.run([sys.executable, "-m", "bench.links", *smallest], check=True, timeout=100)
-    assert json.loads((tmp_path / "result").read_text())["through the link"]["tokens_per_s"] > 4

@@ -13,7 +13,6 @@ import pytest
 
 from bench.autoscale import make_parser as autoscale_parser
 from bench.chaos.benchmark import make_parser as chaos_parser
-from bench.control_plane import make_parser as control_plane_parser
 from bench.detection import make_parser as detection_parser
 from bench.elasticity.benchmark import make_parser as elasticity_parser
 from bench.front_end.benchmark import make_parser as front_end_parser
@@ -23,7 +22,6 @@ from bench.gpu_drill.benchmark import make_parser as gpu_drill_parser
 from bench.gpu_report import make_parser as gpu_report_parser
 from bench.kubernetes.command import make_parser as kubernetes_parser
 from bench.kv_pool import make_parser as kv_pool_parser
-from bench.links import make_parser as links_parser
 from bench.parameters.benchmark import make_parser as parameters_parser
 from bench.recovery.benchmark import make_parser as bench_parser
 from bench.request_cost.benchmark import make_parser as request_cost_parser
@@ -179,9 +177,9 @@ def test_make_targets_exist(path: Path) -> None:
 def test_flags_exist(path: Path) -> None:
     factories = (
         *(gpu_report_parser, request_cost_parser),
-        *(make_parser, watchdog_parser, bench_parser, chaos_parser, checkpoint_parser, control_plane_parser),
+        *(make_parser, watchdog_parser, bench_parser, chaos_parser, checkpoint_parser),
         *(detection_parser, elasticity_parser, front_end_parser, frontend_restart_parser, gpu_drill_parser),
-        *(kubernetes_parser, links_parser, parameters_parser, soak_parser, steady_parser, survivor_parser),
+        *(kubernetes_parser, parameters_parser, soak_parser, steady_parser, survivor_parser),
         *(autoscale_parser, kv_pool_parser),
     )
     known = flags_doc.flags_of(*(factory() for factory in factories)) | VLLM_FLAGS | OTHER_TOOLS_FLAGS

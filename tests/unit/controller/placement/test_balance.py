@@ -8,8 +8,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bench.balance import CASES, SimulatedGroup, evaluate_daemon_policy, evaluate_vllm_policy
-from bench.loads.experts import load_recorded
 from bench.placement import SIZES, daemon_workloads
 from elastic_daemon.controller.placement import (
     EMPTY,
@@ -33,6 +31,13 @@ from elastic_daemon.controller.placement import (
 from elastic_daemon.controller.placement.balance import IMBALANCE_TOLERANCE, MIN_LAYER_GAIN, rank_loads
 from elastic_daemon.controller.placement.model import stack_expert_maps
 from elastic_daemon.controller.placement.moves import plan_transition
+from tests.unit.controller.placement.balancing import (
+    CASES,
+    SimulatedGroup,
+    evaluate_daemon_policy,
+    evaluate_vllm_policy,
+)
+from tests.unit.controller.placement.loads.experts import load_recorded
 from tests.unit.controller.placement.placements import (
     arbitrary,
     check_steps,

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from bench.balance import simulate_serving
-from bench.loads.answers import load_recorded
 from elastic_daemon.controller.placement.balance import REBALANCE_TOKENS, LoadAccumulator
+from tests.unit.controller.placement.balancing import simulate_serving
+from tests.unit.controller.placement.loads.responses import load_recorded
 
 WINDOW = np.array([[7, 3], [1, 9]])
 

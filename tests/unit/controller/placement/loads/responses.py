@@ -1,4 +1,4 @@
-"""Expert loads of a trained model's responses. `python -m bench.loads.answers` records them, in 22 min on two cores.
+"""Expert loads of a trained model's responses. Run this module to record them, which takes 22 min on two cores.
 
 The model is IBM's Granite 3.1 1B-A400M (Apache-2.0). It continues the prompts of `bench.accuracy`, which cover prose,
 code and mathematics.

@@ -1,4 +1,4 @@
-"""Expert loads, from uniform to very skewed. `python -m bench.loads.experts` records them.
+"""Expert loads, from uniform to very skewed. Run this module to record them.
 
 Each array is [layers, experts] and counts routed tokens. `tiny_moe_*` are measured in the bundled model on examples of
 its tasks. The others are seeded samples of ten million tokens per layer, with different popular experts in each layer.
@@ -13,8 +13,9 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from elastic_daemon.settings.schema import BUNDLED_MODEL
+
 PATH = Path(__file__).with_suffix(".npz")
-MODEL = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
 TOKENS = 10_000_000
 
 
@@ -47,7 +48,7 @@ def measure_bundled_load(tasks: tuple[str, ...], examples: int) -> npt.NDArray[n
 
     from training.data import held_out_examples
 
-    model, tokenizer = AutoModelForCausalLM.from_pretrained(MODEL), AutoTokenizer.from_pretrained(MODEL)
+    model, tokenizer = AutoModelForCausalLM.from_pretrained(BUNDLED_MODEL), AutoTokenizer.from_pretrained(BUNDLED_MODEL)
     load = np.zeros((model.config.num_hidden_layers, model.config.num_experts), dtype=np.int32)
     for task in tasks:
         for example in held_out_examples(task, examples, seed=1):
