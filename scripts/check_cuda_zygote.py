@@ -100,7 +100,7 @@ def worker_patches() -> Iterator[Check]:
 
 
 def check_rank() -> int:
-    from elastic_daemon.node.zygote.process import require_cuda_uninitialized
+    from elastic_daemon.node.zygote.imports import require_cuda_uninitialized
 
     require_cuda_uninitialized()
     configure_published.fake_gpu_properties()

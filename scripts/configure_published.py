@@ -85,7 +85,7 @@ def driver_functions() -> Iterator[str]:
 
 
 def try_all(attempt: Callable[[Published, Path], int], scratch: Path, models: list[str]) -> int:
-    from elastic_daemon.node.zygote.process import import_engine
+    from elastic_daemon.node.zygote.imports import import_engine
     from elastic_daemon.settings.schema import BUNDLED_MODEL
     from elastic_daemon.telemetry.logs import configure_logging
 
@@ -144,11 +144,11 @@ def in_fork(attempt: Callable[[], int]) -> bool:
 
 
 def configure_one(published: Published, scratch: Path) -> int:
-    """Configure a deployment as `elastic_daemon/node/zygote/process.py` does."""
+    """Configure a deployment as `elastic_daemon/node/zygote/model.py` does."""
     from elastic_daemon.errors import ElasticError
     from elastic_daemon.frontend.dry_run import dry_run_app
     from elastic_daemon.head.supervisor.start_policy import make_configure_request
-    from elastic_daemon.node.zygote.process import require_cuda_uninitialized
+    from elastic_daemon.node.zygote.imports import require_cuda_uninitialized
     from elastic_daemon.vllm_compat.by_version import VLLM
     from elastic_daemon.vllm_compat.config.build import build_deployment
 

@@ -86,7 +86,7 @@ def check_link() -> None:
 def check_import() -> None:
     """Import what a head does. The modules of ranks need a driver, which a build does not have."""
     from elastic_daemon.errors import ElasticError
-    from elastic_daemon.node.zygote.process import has_cuda, import_engine
+    from elastic_daemon.node.zygote.imports import has_cuda, import_engine
 
     try:
         import_engine(gpuless=True)

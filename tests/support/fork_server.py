@@ -275,7 +275,8 @@ if __name__ == "__main__":
     gc.disable()
     from elastic_daemon.cli.commands import operate, status  # noqa: F401
     from elastic_daemon.head.supervisor import process as supervisor  # noqa: F401
-    from elastic_daemon.node.zygote.process import import_engine
+    from elastic_daemon.node.zygote import process as zygote  # noqa: F401
+    from elastic_daemon.node.zygote.imports import import_engine
     from elastic_daemon.settings.schema import BUNDLED_MODEL
 
     import_engine()

@@ -14,7 +14,7 @@ from elastic_daemon.node.processes.launcher import child_environment
 
 if __name__ == "__main__":
     os.environ.update(child_environment())
-    from elastic_daemon.node.zygote.process import import_engine
+    from elastic_daemon.node.zygote.imports import import_engine
 
     import_engine()
     from elastic_daemon.frontend.engine.failover_client import ElasticClient

@@ -6,7 +6,7 @@ import pytest
 from vllm.v1.core import kv_cache_coordinator
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.node.zygote import process as zygote
+from elastic_daemon.node.zygote import imports, model
 from elastic_daemon.patches import registry
 from elastic_daemon.settings.schema import BUNDLED_MODEL, Device
 from elastic_daemon.wire.zygote_messages import Configure
@@ -18,14 +18,14 @@ def test_a_missing_target_of_a_later_patch_stops_the_start(monkeypatch):
     monkeypatch.setattr("elastic_daemon.rank.preload.preload_for_ranks", lambda _: None)  # it would patch this process
     monkeypatch.delattr(kv_cache_coordinator, "partial_hash_hits_enabled")
     with pytest.raises(ConfigError, match=r"scheduler\.partial_hit_capacity"):
-        zygote.Zygote(None)._configure(Configure(("--model", str(BUNDLED_MODEL)), 2, 2, 1, Device("cpu"), 1))
+        model.configure_model(Configure(("--model", str(BUNDLED_MODEL)), 2, 2, 1, Device("cpu"), 1), {}, print)
 
 
 def test_ray_cannot_be_imported(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)  # restores the entry afterwards
     del sys.modules["ray"]
     monkeypatch.setattr(registry, "_claimed", {})
-    zygote.import_engine()
+    imports.import_engine()
     with pytest.raises(ImportError):
         import ray  # noqa: F401
 
@@ -33,7 +33,7 @@ def test_ray_cannot_be_imported(monkeypatch):
 @pytest.mark.parametrize("package", ["elastic_daemon.rank", "elastic_daemon.patches"])
 def test_nodes_compare_the_code_of_ranks_and_of_patches(monkeypatch, package):
     def fingerprint(changed):
-        monkeypatch.setattr(zygote, "source_digest", lambda name: "new" if name == changed else "old")
-        return dict(zygote.Zygote(None)._daemon_required_config())
+        monkeypatch.setattr(model, "source_digest", lambda name: "new" if name == changed else "old")
+        return dict(model.required_code({}, uses_nccl=True))
 
     assert fingerprint(package) != fingerprint(None)

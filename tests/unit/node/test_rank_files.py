@@ -11,11 +11,11 @@ import pytest
 pytestmark = pytest.mark.long
 
 PROGRAM = """
-import os, pathlib, signal, socket, sys, types
+import functools, os, pathlib, signal, sys
 from elastic_daemon.errors import StartError
 from elastic_daemon.node.processes.exit_detection import acquire_lifeline
-from elastic_daemon.wire.zygote_messages import ForkRank, Reap
-from elastic_daemon.node.zygote.process import Zygote
+from elastic_daemon.wire.zygote_messages import ForkRank
+from elastic_daemon.node.zygote.fork_server import ForkServer
 from watchdog.heartbeat.writer import HeartbeatWriter
 
 home, shards, forks = pathlib.Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
@@ -25,37 +25,36 @@ def hang(*_):
     os.write(write_fd, b".")
     signal.pause()
 
-class HangingZygote(Zygote):
-    def _run_rank(self, request, worker_fds=()):
-        self.create_files("7")
-        HeartbeatWriter(home, 0, 7)
-        HeartbeatWriter(home, 0, 7, hang)
+def create_files(name):
+    acquire_lifeline(home / "scratch" / f"lifeline-{name}")
+    (home / "scratch" / f"torch-{os.getpid()}").touch()
 
-    def _run_tp_worker(self, request, shard, fd):
-        self.create_files(f"7-{shard}")
-        hang()
+def run_core():
+    create_files("7")
+    HeartbeatWriter(home, 0, 7)
+    HeartbeatWriter(home, 0, 7, hang)
 
-    def create_files(self, name):
-        acquire_lifeline(home / "scratch" / f"lifeline-{name}")
-        (home / "scratch" / f"torch-{os.getpid()}").touch()
+def run_worker(shard):
+    create_files(f"7-{shard}")
+    hang()
 
-    def _fork_child(self, request, body):
+class LimitedForkServer(ForkServer):
+    def fork_child(self, request, body):
         global forks
         if (forks := forks - 1) < 0:
             raise StartError("out of pids")
-        pid = super()._fork_child(request, body)
+        pid = super().fork_child(request, body)
         os.read(read_fd, 1)
         return pid
 
-zygote = HangingZygote(socket.socketpair()[0])
-zygote._deployment, zygote._snapshots = object(), types.SimpleNamespace(use_local_paths=lambda: None)
+server = LimitedForkServer(lambda _: None)
 request = ForkRank(0, 7, (0,), 1, shards, (), "info", "", "", str(home / "scratch"), str(home), None, "", "")
 try:
-    pid = zygote._handle_request(request).pid
+    pid = server.fork_group(request, run_core, [functools.partial(run_worker, shard) for shard in range(1, shards)]).pid
 except StartError:
     sys.exit()
 os.kill(pid, signal.SIGKILL)
-zygote._handle_request(Reap(pid))
+server.reap(pid)
 """
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.node.zygote import process as zygote
+from elastic_daemon.node.zygote import imports
 
 
 def test_error_names_invalid_variable(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zygote, "check_version", lambda: int("many"))
-    monkeypatch.setattr(zygote.sys, "modules", dict(zygote.sys.modules))
+    monkeypatch.setattr(imports, "check_version", lambda: int("many"))
+    monkeypatch.setattr(imports.sys, "modules", dict(imports.sys.modules))
     with pytest.raises(ValueError, match="many"):
-        zygote.import_engine()
+        imports.import_engine()
     monkeypatch.setenv("VLLM_MAX_STOP_STRINGS", "many")
     with pytest.raises(ConfigError, match=r"^VLLM_MAX_STOP_STRINGS: .*many"):
-        zygote.import_engine()
+        imports.import_engine()

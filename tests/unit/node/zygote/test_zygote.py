@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.node.zygote.process import select_gpu
+from elastic_daemon.node.zygote.fork_rank import select_gpu
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.vllm_compat.devices import choose_device
 from elastic_daemon.vllm_compat.versions import V0_32

@@ -3,12 +3,12 @@
 import errno
 import os
 import socket
-from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, PropertyMock
 
 import pytest
 
 from elastic_daemon.errors import StartError
+from elastic_daemon.node.zygote.model import ConfiguredModel
 from elastic_daemon.node.zygote.process import Zygote
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.vllm_compat.checkpoint.identity import identify_checkpoint
@@ -28,7 +28,9 @@ def get_replies(zygote, count, request=None):
 
 def test_os_error_fails_only_one_request():
     zygote = Zygote(None)
-    zygote._model_digest = Mock(side_effect=[OSError(errno.EIO, "Input/output error"), MemoryError(), "digest"])
+    zygote._model = Mock()
+    outcomes = [OSError(errno.EIO, "Input/output error"), MemoryError(), "digest"]
+    type(zygote._model).digest = PropertyMock(side_effect=outcomes)
     first, second, third = get_replies(zygote, 3)
     assert first == ZygoteError("OSError: [Errno 5] Input/output error", StartError.exit_code)
     assert isinstance(second, ZygoteError)
@@ -39,8 +41,7 @@ def test_model_digest_is_cached_for_next_supervisor(tmp_path):
     (model := tmp_path / "model").mkdir()
     (model / "config.json").write_text("{}")
     zygote = Zygote(None)
-    zygote._deployment = SimpleNamespace(config=None)
-    zygote._checkpoint = identify_checkpoint(str(model))
+    zygote._model = ConfiguredModel(Mock(), identify_checkpoint(str(model)), Mock(), Mock(), "", False, {})
     [served] = get_replies(zygote, 1)
     assert isinstance(served, ModelDigest)
     model.rename(tmp_path / "away")

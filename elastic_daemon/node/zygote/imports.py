@@ -1,0 +1,89 @@
+"""Import vLLM in the zygote, in an order that leaves CUDA usable for its forks."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import structlog
+
+from elastic_daemon import patches
+from elastic_daemon.errors import ConfigError, StartError, explain_import_errors
+from elastic_daemon.vllm_compat import devices
+from elastic_daemon.vllm_compat.breakable_graphs import breakable_cudagraph_imports
+from elastic_daemon.vllm_compat.error_messages import summarize_error
+from elastic_daemon.vllm_compat.optional_packages import hide_broken_packages
+from elastic_daemon.vllm_compat.versions import check_version
+
+log = structlog.get_logger(__name__)
+
+
+@contextmanager
+def explain_env_errors() -> Iterator[None]:
+    """Name the environment variable behind an import-time ValueError, which itself shows only the value."""
+    try:
+        yield
+    except ValueError as error:
+        candidates = sorted(name for name in os.environ if name.startswith(("VLLM_", "HF_", "TORCH_")))
+        if not (names := [name for name in candidates if repr(os.environ[name]) in str(error)]):
+            raise
+        raise ConfigError(f"{' or '.join(names)}: vLLM cannot read its value ({summarize_error(error)})") from error
+
+
+@explain_import_errors()
+@explain_env_errors()
+def import_engine(*, gpuless: bool = False) -> None:
+    """Import the modules of ranks and the front end. Raise ElasticError if vLLM is missing, broken or unsupported.
+
+    A `gpuless` zygote configures vLLM for the GPUs of other nodes. It forks no ranks, and never calls the driver.
+    """
+    if patches.claim("process.no_ray"):
+        sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
+    check_version()  # first, because the imports below fail obscurely with another vLLM version
+    # torch warns about missing Triton at every start. It is not needed on CPU, and on GPUs vLLM reports it better.
+    logging.getLogger("torch._library.triton").setLevel(logging.ERROR)
+    if hidden := hide_broken_packages():
+        hint = "only multimodal models need them: see docs/features/multimodal.md"
+        log.info("optional_packages_unusable", errors=hidden, hint=hint)
+    if gpuless:
+        from elastic_daemon.vllm_compat.gpuless import use_gpuless_platform
+
+        use_gpuless_platform()
+    elif has_cuda():
+        from elastic_daemon.patches import nvml
+
+        nvml.install()
+        devices.initial_pci_addresses()
+    with breakable_cudagraph_imports():
+        import elastic_daemon.frontend.api_servers.process
+        import elastic_daemon.frontend.openai_app
+        import elastic_daemon.frontend.process
+        import elastic_daemon.vllm_compat.config.build
+        import elastic_daemon.vllm_compat.config.rank
+
+        if not gpuless:
+            import elastic_daemon.rank.engine.core
+            import elastic_daemon.rank.process
+            import elastic_daemon.rank.tensor_parallel.worker_process
+            from elastic_daemon.patches import local_groups
+
+            local_groups.install()
+        elastic_daemon.frontend.openai_app.preload_frontend_modules()
+
+
+def has_cuda() -> bool:
+    """Return whether torch was built with CUDA."""
+    import torch
+
+    return torch.version.cuda is not None
+
+
+def require_cuda_uninitialized() -> None:
+    """Raise StartError if this process has initialized CUDA, which its forks could then not use."""
+    import torch
+
+    if torch.cuda.is_initialized() or torch.cuda._is_in_bad_fork():
+        raise StartError("parsing the flags initialized CUDA in the zygote, so ranks cannot be forked. This is a bug")

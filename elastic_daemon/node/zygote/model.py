@@ -1,0 +1,179 @@
+"""Validate vLLM's flags and download the model, once for all of the zygote's forks.
+
+vLLM is imported inside the functions, because `import_engine` must run first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from elastic_daemon import patches
+from elastic_daemon.errors import StartError
+from elastic_daemon.node.network import warn_if_fabrics_unused, warn_if_nvls_enabled
+from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES, source_digest
+from elastic_daemon.node.zygote.imports import has_cuda, require_cuda_uninitialized
+from elastic_daemon.vllm_compat import devices
+from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import AuxiliaryFiles, retry_until_readable
+from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
+from elastic_daemon.wire.zygote_messages import Configure, DownloadProgress, ModelInfo
+
+if TYPE_CHECKING:
+    from vllm.config import VllmConfig
+
+    from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
+    from elastic_daemon.vllm_compat.config.build import Deployment
+
+
+@dataclass
+class ConfiguredModel:
+    """A validated deployment whose files are on this node."""
+
+    deployment: Deployment
+    checkpoint: CheckpointIdentity | None
+    """None for a model on the Hugging Face Hub."""
+    aux_files: AuxiliaryFiles
+    snapshots: HubSnapshots
+    directory: str
+    """Where the weights are, or "" if that is unknown."""
+    integrity_checks: bool
+    packages: dict[str, str]
+    """The installed versions when the zygote started."""
+
+    kv_pool_digest: str = ""
+    """Empty if ranks run without the KV pool."""
+
+    @cached_property
+    def digest(self) -> str:
+        """The model's checksum. Cached, so that a new supervisor gets the original even if the files have changed."""
+        from elastic_daemon.vllm_compat.checkpoint.identity import compute_content_digest
+
+        if self.checkpoint is not None:
+            return compute_content_digest(self.checkpoint.directory)
+        model = self.deployment.config.model_config
+        return f"{model.model} {model.revision}"
+
+    def require_tokenizer_files(self) -> None:
+        """Raise StartError if the tokenizer files have changed since the model was validated.
+
+        Wait for unreadable files: a front end that keeps exiting would stop the daemon, which could then not restart.
+        """
+        retry_until_readable(self.aux_files.verify)
+        if self.checkpoint is not None:
+            retry_until_readable(self.checkpoint.verify_metadata)
+
+
+def configure_model(
+    request: Configure, packages: dict[str, str], on_progress: Callable[[DownloadProgress], None]
+) -> tuple[ConfiguredModel, ModelInfo]:
+    """Return the model, and its description for the supervisor. Raise ElasticError if it cannot be served."""
+    from elastic_daemon.frontend.dry_run import dry_run_app
+    from elastic_daemon.rank.preload import preload_for_ranks
+    from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
+    from elastic_daemon.vllm_compat.checkpoint.identity import identify_from_args, pin_model
+    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.gpuless import is_gpuless
+
+    identity = identify_from_args(request.arguments)
+    deployment = build_deployment(
+        request.arguments,
+        request.ranks,
+        request.survive_losses,
+        request.device,
+        request.ranks_per_gpu,
+        request.max_ranks,
+        experimental=request.experimental,
+        single_node=request.single_node,
+        commit=request.commit,
+    )
+    dry_run_app(deployment)
+    preload_for_ranks(deployment.config)
+    patches.check_targets(request.device)
+    checkpoint = pin_model(deployment.config.model_config, identity)
+    aux_files = AuxiliaryFiles.from_args(deployment.args)
+    snapshots = HubSnapshots(request.stall_timeout_s, on_progress, with_weights=not is_gpuless())
+    directory = _download(deployment.config, snapshots)
+    model = ConfiguredModel(deployment, checkpoint, aux_files, snapshots, directory, request.integrity_checks, packages)
+    kv_pool_info = _configure_kv_pool(model) if request.kv_pool else {}
+    require_cuda_uninitialized()
+    if has_cuda() and not is_gpuless():
+        devices.shutdown_nvml()
+        if request.max_ranks != 1:
+            warn_if_nvls_enabled()
+        if not request.single_node:
+            warn_if_fabrics_unused()
+    return model, _describe(model, kv_pool_info)
+
+
+def _download(config: VllmConfig, snapshots: HubSnapshots) -> str:
+    """Download the model, its tokenizer and its draft model. Return the directory of the model's weights."""
+    from elastic_daemon.vllm_compat.checkpoint.identity import pin_draft_model
+    from elastic_daemon.vllm_compat.grammar_backends import preload_grammar_backends
+    from elastic_daemon.vllm_compat.overrides import override_attrs
+
+    model, load_config, speculative = config.model_config, config.load_config, config.speculative_config
+    directory = snapshots.add_model(model, load_config)
+    if tokenizer := snapshots.add_tokenizer(model, load_config):
+        with override_attrs(model, tokenizer=tokenizer):
+            preload_grammar_backends(config)
+    if speculative is not None and (draft_model := speculative.draft_model_config) and draft_model is not model:
+        pin_draft_model(draft_model, None if speculative.revision else model)
+        snapshots.add_model(draft_model, speculative.draft_load_config or load_config)
+    return directory
+
+
+def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
+    """Enable the KV pool, and return the fields of `ModelInfo` that describe it. An error only disables the pool."""
+    from elastic_daemon.vllm_compat.kv_transfer import pool_config
+
+    deployment, config = model.deployment, model.deployment.config
+    if refusal := pool_config.find_pool_refusal(config):
+        return {"kv_pool_refusal": refusal}
+    try:
+        checkpoint_digest = model.digest
+    except StartError as error:
+        return {"kv_pool_refusal": str(error)}
+    model.kv_pool_digest = pool_config.compute_model_digest(config, checkpoint_digest, deployment.adapters)
+    return {
+        "kv_bytes_per_token": pool_config.estimate_kv_bytes_per_token(config),
+        "kv_cache_bytes": (config.cache_config.kv_cache_memory_bytes or 0) * deployment.tp_size,
+        "kv_offload_bytes": pool_config.get_offloading_bytes(config),
+    }
+
+
+def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo:
+    from elastic_daemon.vllm_compat.config.rank import get_required_config
+    from elastic_daemon.vllm_compat.gpuless import is_gpuless
+
+    deployment = model.deployment
+    return ModelInfo(
+        deployment.model,
+        deployment.experts,
+        deployment.slots,
+        deployment.tp_size,
+        deployment.untested_quantization,
+        deployment.valid_tp_sizes,
+        model.directory,
+        str(deployment.config.model_config.revision or "") if model.checkpoint is None else "",
+        (
+            *get_required_config(deployment.config),
+            *required_code(model.packages, uses_nccl=not is_gpuless()),
+            *((f"the digest of {flag}", digest) for flag, digest in model.aux_files.digests.items()),
+            *((f"the digest of --lora-modules {one.name}", one.digest) for one in deployment.adapters),
+        ),
+        {} if model.checkpoint is None else model.checkpoint.files,
+        **kv_pool_info,
+    )
+
+
+def required_code(packages: dict[str, str], *, uses_nccl: bool) -> Iterator[tuple[str, str]]:
+    """Yield the versions of code that must match on all nodes.
+
+    After a live upgrade, the head node's ranks run older code than a newly joining node.
+    """
+    code = source_digest("elastic_daemon.rank") + source_digest("elastic_daemon.patches")
+    yield "the code of the daemon's ranks, as of the last full start,", code
+    nccl = (name for name in NCCL_PACKAGES if uses_nccl and name in packages)
+    yield from ((f"the version of {name}", packages[name]) for name in nccl)
