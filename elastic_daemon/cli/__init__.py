@@ -17,8 +17,6 @@ if TYPE_CHECKING:
 
     from elastic_daemon.cli.entrypoint import Bootstrap
 
-__all__ = ["main", "make_parser"]
-
 SERVICE_COMMANDS = ("serve", "agent")
 
 

@@ -19,14 +19,14 @@ from watchdog.system.linux import die_with_parent
 
 def main() -> NoReturn:
     """Arguments: `MASTER_PID CONFIG`."""
-    master_pid, *config = sys.argv[1:]
+    master_pid, config = sys.argv[1:]
     die_with_parent(int(master_pid))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload may signal all processes
     set_process_title("agents on Ray")
     configure_logging()
     reason = "Ray has stopped on this node"
     try:
-        AgentPool(AgentPoolConfig.from_arguments(config)).run()
+        AgentPool(AgentPoolConfig.model_validate_json(config)).run()
     except RayError as error:
         reason = str(error)
     structlog.get_logger(__name__).warning("ray_lost", reason=reason)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 
@@ -43,22 +42,6 @@ class AgentPoolConfig(BaseModel, frozen=True):
             accelerator_type=settings.accelerator_type,
             runtime_dir=settings.runtime_dir.absolute(),
             initial_ranks=settings.data_parallel_size if settings.autoscale is AutoscaleMode.ON else None,
-        )
-
-    @classmethod
-    def from_arguments(cls, arguments: Sequence[str]) -> AgentPoolConfig:
-        """Parse JSON, or the arguments with which a running master process of version 0.1.0 restarts the sidecar."""
-        if len(arguments) == 1:
-            return cls.model_validate_json(arguments[0])
-        head_address, key, device, ranks, nodes, *flags = arguments
-        return cls(
-            head_address=head_address,
-            key_path=Path(key),
-            device=Device(device),
-            ranks_per_node=int(ranks),
-            local_ranks=int(ranks),
-            max_ranks=int(ranks) * (int(nodes) + 1),
-            watchdog_flags=tuple(flags),
         )
 
     @property

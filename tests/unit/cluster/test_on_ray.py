@@ -159,15 +159,11 @@ def test_head_without_ranks_configures_the_pool(key: Path, device: str, units: i
         accelerator_type="H100",
         engine_flags=("--tensor-parallel-size", "2"),
     )
-    config = sidecar.AgentPoolConfig.from_arguments([sidecar.AgentPoolConfig.from_settings(settings).model_dump_json()])
+    config = sidecar.AgentPoolConfig.model_validate_json(
+        sidecar.AgentPoolConfig.from_settings(settings).model_dump_json()
+    )
     assert (config.local_ranks, config.max_ranks, config.units_per_node) == (0, 8, units)
     assert config.accelerator_type == "H100"
-
-
-def test_arguments_of_a_released_master_process_are_understood() -> None:
-    config = sidecar.AgentPoolConfig.from_arguments([HEAD, "/hosts.pem", "cpu", "2", "3", "--probation", "61"])
-    assert (config.local_ranks, config.ranks_per_node, config.max_ranks) == (2, 2, 8)
-    assert config.watchdog_flags == ("--probation", "61")
 
 
 def test_tmp_cleanup_does_not_stop_the_agent(agent: subprocess.Popen[bytes]) -> None:
