@@ -6,7 +6,6 @@ import ast
 import importlib
 import inspect
 import sys
-import textwrap
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -38,6 +37,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume_request import get_resume_tokens, make_resume_params
 from elastic_daemon.vllm_compat.versions import SUPPORTED_VERSIONS, base_version, check_version, check_version_tested
 from tests.contract.vllm_symbols import RELIED_ON, ReliedOn
+from tests.contract.vllm_symbols.source_calls import calls, syntax
 
 pytestmark = pytest.mark.contract
 
@@ -57,13 +57,6 @@ def resolve(symbol: str) -> Any:
             found = inspect.getattr_static(found, name)
         return found
     raise ModuleNotFoundError(symbol)
-
-
-def syntax(function: Any) -> ast.AST:
-    try:
-        return ast.parse(textwrap.dedent(inspect.getsource(inspect.unwrap(function))))
-    except OSError:  # Generated code, such as a dataclass constructor.
-        return ast.Module([], [])
 
 
 def assigned_to_self(function: Any) -> set[str]:
@@ -300,11 +293,6 @@ def test_last_tokens_and_finish_come_in_one_output() -> None:
         ("a", [1, 2], True),
         ("b", [3], False),
     ]
-
-
-def calls(function: Any, name: str) -> list[ast.Call]:
-    found = [node for node in ast.walk(syntax(function)) if isinstance(node, ast.Call)]
-    return [node for node in found if (getattr(node.func, "id", None) or getattr(node.func, "attr", None)) == name]
 
 
 def test_scheduler_sends_tokens_and_finish_together() -> None:

@@ -11,8 +11,8 @@ import pytest
 from bench.lib.log_errors import INTEGRITY_ALARMS
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.wire.corruption_fault import Corruption
-from tests.chaos.features.test_kv_pool import PROMPT_TOKENS, disturb
 from tests.chaos.integrity.corruption import assert_repaired, corrupt, wait_for_finding
+from tests.chaos.long_prompts import PROMPT_TOKENS, disturb
 from tests.e2e.cluster import PROMPTS, START_TIMEOUT_S, assert_correct_output, under_load
 from tests.simulated_cuda.cluster import SimulatedCudaCluster
 from tests.simulated_cuda.protocol import CollectiveFault

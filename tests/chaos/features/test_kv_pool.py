@@ -4,37 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 import shutil
 import signal
 import stat
-from collections.abc import Callable, Sequence
 from pathlib import Path
 
-import httpx
 import numpy as np
 import psutil
 import pytest
 
-from bench.lib.metrics import parse_samples
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.kv_pool.segment import ENTRY, HEADER, INDEX_OFFSET
-from tests.e2e.cluster import PROMPTS, Cluster, assert_same, bundled_tokenizer, run_streams
+from tests.chaos.long_prompts import PROMPT_TOKENS, disturb, long_prompt, moved_tokens
+from tests.e2e.cluster import Cluster, run_streams
 from tests.support.cgroups import temporary_cgroup
-from training.data import solve
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
-PROMPT_TOKENS, OUTPUT_TOKENS = 900, 60
 TWO_RANKS = ("--data-parallel-size", "2")
-
-
-def long_prompt(index: int) -> str:
-    tokenizer = bundled_tokenizer()
-    solved = "\n".join(f"{task} {solve(task)}" for task in PROMPTS[index:])
-    tokens = tokenizer.encode(solved).ids[:PROMPT_TOKENS]
-    assert len(tokens) == PROMPT_TOKENS
-    return tokenizer.decode(tokens)
 
 
 def pool_dir(cluster: Cluster) -> Path:
@@ -43,32 +30,6 @@ def pool_dir(cluster: Cluster) -> Path:
 
 def segments(cluster: Cluster) -> set[Path]:
     return set(pool_dir(cluster).glob("*.kv"))
-
-
-def moved_tokens(cluster: Cluster) -> dict[str, float]:
-    samples = parse_samples(httpx.get(f"{cluster.url}/metrics").text, "elastic_moved_tokens_total")
-    return {sample.labels["how"]: sample.value for sample in samples}
-
-
-def disturb(
-    cluster: Cluster,
-    fault: Callable[[], object],
-    ranks: Sequence[int] = (1,),
-    moves: int = 1,
-    tokens: int = OUTPUT_TOKENS,
-) -> dict[str, float]:
-    """Run a long request on each of `ranks` through `fault`, check its output, and return the moved tokens.
-
-    Each run has its own salt, so that it finds no blocks of another.
-    """
-    prompts, bodies = [long_prompt(index) for index in range(len(ranks))], [{"rank": rank} for rank in ranks]
-    undisturbed = run_streams(cluster, prompts, tokens, bodies=bodies, cache_salt=secrets.token_hex())
-    before = moved_tokens(cluster)
-    at_tokens = 8 * len(ranks)
-    disturbed = run_streams(cluster, prompts, tokens, fault, at_tokens, bodies, cache_salt=secrets.token_hex())
-    assert_same(disturbed, undisturbed)
-    cluster.wait_for(lambda: sum(moved_tokens(cluster).values()) >= sum(before.values()) + moves * PROMPT_TOKENS, 10)
-    return {how: count - before[how] for how, count in moved_tokens(cluster).items()}
 
 
 @pytest.mark.ci

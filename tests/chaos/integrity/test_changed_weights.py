@@ -15,7 +15,6 @@ from safetensors.torch import load_file
 from elastic_daemon.errors import ElasticError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.wire.corruption_fault import Corruption
-from tests.chaos.features.test_kv_pool import PROMPT_TOKENS, long_prompt, moved_tokens
 from tests.chaos.integrity.corruption import (
     FINDING,
     assert_repaired,
@@ -26,6 +25,7 @@ from tests.chaos.integrity.corruption import (
     wait_for_finding,
 )
 from tests.chaos.integrity.process_memory import flip_bit_in_copies
+from tests.chaos.long_prompts import PROMPT_TOKENS, long_prompt, moved_tokens
 from tests.e2e.cluster import (
     START_TIMEOUT_S,
     Cluster,

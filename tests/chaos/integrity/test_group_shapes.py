@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.wire.corruption_fault import Corruption
+from tests.chaos.balancing import BALANCING
 from tests.chaos.integrity.corruption import (
     assert_repaired,
     corrupt,
@@ -14,7 +15,6 @@ from tests.chaos.integrity.corruption import (
     forget_findings,
     wait_for_finding,
 )
-from tests.chaos.ranks.test_expert_transfers import BALANCING
 from tests.e2e.cluster import under_load
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]

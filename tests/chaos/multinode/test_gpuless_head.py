@@ -54,7 +54,7 @@ def test_head_without_a_driver_serves_through_a_kill(socket_dir, monkeypatch):
 @pytest.mark.multimodal
 @pytest.mark.skipif(find_spec("torchvision") is None, reason="needs torchvision: run `make test-multimodal`")
 async def test_images_are_limited_by_the_encoder_cache_of_the_ranks(socket_dir, tmp_path):
-    from tests.contract.frontend.test_standby import start_standby
+    from tests.contract.frontend.standby import start_standby
     from tests.contract.models.multimodal import write
 
     async with start_standby(socket_dir, "--max-model-len", "1024", model=str(write("qwen3_vl", tmp_path))) as standby:

@@ -7,12 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.chaos.balancing import BALANCING
 from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 
 pytestmark = pytest.mark.chaos
-
-BALANCING = json.dumps({"step_interval": 10, "window_size": 2})
-"""Windows so short that each sees a different load, which keeps experts moving."""
 
 
 @pytest.mark.parametrize(("move", "point"), [(1, "transfer"), (2, "transfer"), (2, "commit"), (2, "done")])

@@ -60,8 +60,8 @@ from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.exposition import SampleNameCache, format_families, parse_families
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
+from tests.contract.frontend.engine_client_harness import make_ready_response
 from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, input_address, output_address, request
-from tests.contract.frontend.test_engine_client import make_ready_response
 
 RANK = 11
 

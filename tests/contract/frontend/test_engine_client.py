@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import time
-from collections.abc import AsyncIterator
-from dataclasses import MISSING, dataclass, field, fields
-from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 import torch
 import zmq.asyncio
-from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.engine import (
     EngineCoreEvent,
     EngineCoreEventType,
     EngineCoreOutput,
-    EngineCoreReadyResponse,
     EngineCoreRequest,
 )
 from vllm.v1.metrics.stats import (
@@ -32,80 +25,23 @@ from vllm.v1.metrics.stats import (
 )
 from vllm.v1.outputs import LogprobsTensors
 
-from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
+from elastic_daemon.frontend.engine.failover_client import MembershipResult
 from elastic_daemon.frontend.requests.ledger import MAX_DEATHS, MigrationSummary
 from elastic_daemon.frontend.requests.rebalance import MAX_MOVES_PER_PASS
 from elastic_daemon.vllm_compat.resume_request import ADMISSION_KEY, RESUME_KEY
 from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.frontend_messages import Membership
-from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, input_address, output_address, request
+from tests.contract.frontend.engine_client_harness import RANKS, A, B, C, Harness, make_ready_response
+from tests.contract.frontend.fake_engines import TIMEOUT_S, request
 from tests.contract.rank.installed import needs
 
 pytestmark = pytest.mark.newer_vllm
-
-A, B, C = 11, 12, 13
-RANKS = {A: 0, B: 1}
-
-
-@dataclass
-class Harness:
-    """An engine client and fake ranks."""
-
-    directory: Path
-    client: ElasticClient
-    context: zmq.asyncio.Context
-    epoch: int = 1
-    engines: dict[int, FakeEngine] = field(default_factory=dict)
-
-    def connect(self, *incarnations: int) -> None:
-        for incarnation in incarnations:
-            self.engines[incarnation] = FakeEngine(self.context, self.directory, incarnation)
-
-    async def serve(self, ranks: dict[int, int], draining: frozenset[int] = frozenset()) -> MembershipResult:
-        ready = dict.fromkeys(ranks, "")
-        return await self.client.apply_membership(Membership(self.epoch, True, True, "", ranks, ready, draining))
-
-    async def start_request(self, request_id: str, on: int, *tokens: int) -> None:
-        """Add a request, assert that it goes to `on`, and deliver these tokens from there."""
-        await self.client.add_request_async(request(request_id))
-        assert (await self.engines[on].added()).request_id == request_id
-        if tokens:
-            await self.engines[on].send_tokens(request_id, *tokens)
-            assert await self.delivered() == (request_id, list(tokens), False)
-
-    async def delivered(self) -> tuple[str, list[int], bool]:
-        """Return the next delivered output as (request id, tokens, finished)."""
-        outputs = await asyncio.wait_for(self.client.get_output_async(), TIMEOUT_S)
-        (output,) = outputs.outputs
-        return output.request_id, output.new_token_ids, output.finished
-
-
-def make_ready_response(size, **overrides):
-    """Return an encoded ready response, with KV cache blocks of `size` unless it is None."""
-    defaults = {int: 1, float: 1.0, str: "", bool: False}
-    needed = (item for item in fields(EngineCoreReadyResponse) if item.default is item.default_factory is MISSING)
-    response = {item.name: defaults.get(item.type) for item in needed}
-    if size is not None:
-        from vllm.v1.engine import KVCacheGroupMetadata
-
-        response["kv_cache_groups"] = [KVCacheGroupMetadata(0, "mamba", size)]
-    return base64.b64encode(msgspec.msgpack.encode(response | overrides)).decode()
 
 
 def prompt_of(request: EngineCoreRequest) -> list[int]:
     """Return the prompt as a list, because vLLM 0.35 sends an array."""
     assert request.prompt_token_ids is not None
     return list(request.prompt_token_ids)
-
-
-@pytest.fixture
-async def harness(socket_dir: Path) -> AsyncIterator[Harness]:
-    client = ElasticClient(VllmConfig(), input_address(socket_dir), output_address(socket_dir), TIMEOUT_S)
-    context = zmq.asyncio.Context()
-    yield Harness(socket_dir, client, context)
-    client.shutdown()
-    client.resources.ctx.destroy(linger=0)
-    context.destroy(linger=0)
 
 
 async def test_kv_event_sources_are_keyed_by_member_rank(harness):

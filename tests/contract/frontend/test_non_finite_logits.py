@@ -21,7 +21,7 @@ from elastic_daemon.vllm_compat.resume_request import RESUME_KEY, has_remote_blo
 from elastic_daemon.wire.engine_ids import NON_FINITE_LOGITS
 from elastic_daemon.wire.frontend_messages import Membership, RequestsLost
 from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, request
-from tests.contract.frontend.test_failing_requests import FROM_FRONTEND, FakeFrontend, RequestState
+from tests.contract.frontend.fake_frontend import FROM_FRONTEND, FakeFrontend, RequestState
 
 pytestmark = pytest.mark.newer_vllm
 

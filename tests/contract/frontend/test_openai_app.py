@@ -15,9 +15,7 @@ from fastapi import FastAPI
 from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.routing import Mount, Route
-from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
 from vllm.entrypoints.openai.completion.serving import OpenAIServingCompletion
-from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
 from vllm.entrypoints.serve.utils.request_logger import RequestLogger
 from vllm.v1.engine.exceptions import EngineGenerateError
 
@@ -26,23 +24,9 @@ from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.frontend import openai_app
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.vllm_compat import request_logging
-from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.frontend.openai_app import make_app
 from tests.contract.rank.installed import has
-
-
-async def bare_handlers(_llm, state, *_):
-    state.openai_serving_completion, state.openai_serving_chat = mock.Mock(), mock.Mock()
-    state.openai_serving_chat_batch = mock.Mock()
-    state.openai_serving_responses = object.__new__(OpenAIServingResponses)
-    state.anthropic_serving_messages = object.__new__(AnthropicServingMessages)
-
-
-async def make_app(*flags: str) -> FastAPI:
-    """Build the application without an engine."""
-    deployment: Any = mock.Mock(args=parse_vllm_flags(flags))
-    with mock.patch.object(openai_app, "init_app_state", bare_handlers):
-        return await openai_app.make_app(deployment, mock.Mock())
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 from elastic_daemon.frontend.engine.request_prefix import make_prefix_keys
 from elastic_daemon.frontend.requests.prefix_index import PrefixIndex, match_prefix
 from elastic_daemon.vllm_compat.by_version import VLLM
+from tests.contract.frontend.engine_client_harness import RANKS, A, B, C
 from tests.contract.frontend.fake_engines import TIMEOUT_S, request
-from tests.contract.frontend.test_engine_client import RANKS, A, B, C, harness  # noqa: F401
 
 pytestmark = pytest.mark.newer_vllm
 
@@ -96,7 +96,7 @@ def test_prompt_logprobs_fill_the_cache_but_read_it_only_when_resumed():
     assert resumed.readable_tokens == len(PROMPT) + 1
 
 
-async def add(harness, **fields):  # noqa: F811
+async def add(harness, **fields):
     await harness.client.add_request_async(added := make(**fields))
     return harness.client.ledger.get(added.request_id).owner
 
@@ -104,7 +104,7 @@ async def add(harness, **fields):  # noqa: F811
 @pytest.mark.parametrize(
     ("event", "owner"), [(None, B), ("no prefix caching", A), ("cache reset", A), ("restart", A), ("other restart", B)]
 )
-async def test_next_turn_follows_a_pinned_request(harness, event, owner):  # noqa: F811
+async def test_next_turn_follows_a_pinned_request(harness, event, owner):
     """The prompt is too short to count, so only the generated tokens can match."""
     harness.client.vllm_config.cache_config.enable_prefix_caching = event != "no prefix caching"
     harness.connect(A, B, C)
@@ -122,7 +122,7 @@ async def test_next_turn_follows_a_pinned_request(harness, event, owner):  # noq
     assert await add(harness) == owner
 
 
-async def test_cache_reset_keeps_current_requests(harness):  # noqa: F811
+async def test_cache_reset_keeps_current_requests(harness):
     """A new rank reports the reset after its self-test together with its first step."""
     harness.connect(A, B)
     await harness.serve(RANKS)

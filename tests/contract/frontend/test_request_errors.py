@@ -16,7 +16,7 @@ from vllm.exceptions import GracefulHTTPError, QueueOverflowError, VLLMValidatio
 from vllm.v1.engine.exceptions import EngineGenerateError
 
 from elastic_daemon.frontend.request_errors import ERROR_STACK_LOGGER, MAX_MESSAGE_CHARS
-from tests.contract.frontend.test_openai_app import make_app
+from tests.contract.frontend.openai_app import make_app
 
 pytestmark = pytest.mark.newer_vllm
 

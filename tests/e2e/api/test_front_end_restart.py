@@ -11,8 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.e2e.cli.test_config_file import Workstation
 from tests.e2e.cluster import Cluster
+from tests.e2e.workstation import Workstation
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 

@@ -6,7 +6,7 @@ import pytest
 
 from elastic_daemon.api.paths import is_control_path, needs_admin
 from tests.unit.api.fake_control_plane import AUTOSCALE_POLICY, FakeControlPlane
-from tests.unit.api.test_operator_routes import make_client, message, scale
+from tests.unit.api.operator_client import make_client, message, scale
 
 
 async def test_pause_and_resume() -> None:

@@ -8,7 +8,6 @@ import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from datetime import datetime
-from typing import Any
 
 import httpx
 import pytest
@@ -20,6 +19,7 @@ from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.request_bodies import MAX_BODY_BYTES
 from tests.support.messages import numbers_in
 from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
+from tests.unit.api.operator_client import make_client, message, scale
 
 ACTIONS = ("drain", "exclude", "release")
 
@@ -29,26 +29,10 @@ def plane() -> FakeControlPlane:
     return FakeControlPlane()
 
 
-def make_client(plane: FakeControlPlane) -> httpx.AsyncClient:
-    return httpx.AsyncClient(transport=httpx.ASGITransport(make_control_app(plane)), base_url="http://daemon")
-
-
 @pytest.fixture
 async def client(plane: FakeControlPlane) -> AsyncIterator[httpx.AsyncClient]:
     async with make_client(plane) as client:
         yield client
-
-
-async def scale(client: httpx.AsyncClient, size: int, **fields: Any) -> httpx.Response:
-    return await client.post("/scale_elastic_ep", json={"new_data_parallel_size": size, **fields})
-
-
-def message(response: httpx.Response) -> str:
-    error = response.json()["error"]
-    assert error["code"] == response.status_code
-    assert set(error) == {"message", "type", "param", "code"}
-    text: str = error["message"]
-    return text
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:

@@ -9,6 +9,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,9 @@ import uvicorn
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.cli import main
+from elastic_daemon.controller.health_report import HealthView
+from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.node.runtime.directory import http_socket_path
 from tests.support.certificates import SignedCertificate
 from tests.unit.api.fake_control_plane import FakeControlPlane
@@ -98,3 +102,56 @@ def run(*command_line: str) -> int:
         main(command_line)
     assert isinstance(exit_info.value.code, int)
     return exit_info.value.code
+
+
+SHRINK = RecoveryReport(
+    epoch=7,
+    kind=RecoveryKind.SHRINK,
+    ranks=(2,),
+    cause="rank 2: process ended",
+    seconds={"detect": 0.0012, "fence": 0.002, "total": 0.0884},
+    requests=RequestCounts(kept=9, replayed=3, restarted=0, lost=0),
+)
+
+
+class Plane(FakeControlPlane):
+    """A control plane with a fixed status."""
+
+    def __init__(self, status: Status | None = Status.DEGRADED) -> None:
+        super().__init__()
+        self.status = status
+
+    def health(self) -> HealthView:
+        return HealthView(
+            snapshot=self._snapshot(self.status) if self.status is not None else None,
+            model="tiny-moe",
+            target=4,
+            in_flight=12,
+            in_flight_by_rank={0: 12},
+            pids={(0, 1): (4711,)},
+            wall_clock_offset=datetime.now(UTC).timestamp() - 1000,
+        )
+
+    def _snapshot(self, status: Status) -> HealthSnapshot:
+        return HealthSnapshot(
+            status=status,
+            reason="rank 2: process ended [not markup]",
+            doing="serving",
+            epoch=7,
+            target=4,
+            active=3,
+            expert_safety=None,
+            survivable_losses=1,
+            ranks=(
+                RankHealth(0, RankState.ACTIVE, 1000 - 192.0, None, 1),
+                RankHealth(2, RankState.EXCLUDED, 1000 - 5.0, "process ended", 3),
+            ),
+            last_recovery=SHRINK,
+            last_shrink=SHRINK,
+            last_grow=None,
+            frontend_ready=True,
+        )
+
+
+OPERATIONS = ("scale 5", "drain 1", "release 1", "exclude 2", "release 2", "automation off", "automation")
+COMMANDS = ("status", "status --json", "events", *OPERATIONS)

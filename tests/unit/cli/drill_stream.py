@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.drill.options import DrillOptions
 from elastic_daemon.cli.drill.report import StreamResult
 
 
@@ -38,3 +40,7 @@ def stream_of(*token_ids: int, **fields: Any) -> StreamResult:
         arrivals=tuple(0.1 * n for n in range(len(token_ids))),
     )
     return dataclasses.replace(result, **fields)
+
+
+def options(*command_line: str) -> DrillOptions:
+    return DrillOptions.parse(make_parser().parse_args(["drill", *command_line]))

@@ -19,9 +19,8 @@ from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.settings.tls import TlsConfig
 from tests.support.certificates import SignedCertificate, write_ca_signed, write_self_signed
 from tests.unit.api.fake_control_plane import FakeControlPlane
-from tests.unit.cli.command_line import Server, run, serving
-from tests.unit.cli.test_drill_streams import GOOD, fake_server
-from tests.unit.cli.test_private_ca import COMMANDS
+from tests.unit.cli.command_line import COMMANDS, Server, run, serving
+from tests.unit.cli.completion_server import GOOD, fake_server
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("clean_environment")]
 

@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from elastic_daemon.cli import make_parser
 from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.drill.command import check_warmup, choose_ranks
 from elastic_daemon.cli.drill.daemon import DaemonHandle, KillTrigger
@@ -34,7 +33,7 @@ from elastic_daemon.cli.drill.report import (
     render_result,
 )
 from elastic_daemon.errors import ConfigError, ElasticError
-from tests.unit.cli.drill_stream import stream
+from tests.unit.cli.drill_stream import options, stream
 
 
 def test_equal_runs_are_the_same() -> None:
@@ -278,10 +277,6 @@ def test_kill_trigger_is_parsed(text: str, trigger: KillTrigger) -> None:
 def test_invalid_kill_trigger_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="--at"):
         KillTrigger.parse(text)
-
-
-def options(*command_line: str) -> DrillOptions:
-    return DrillOptions.parse(make_parser().parse_args(["drill", *command_line]))
 
 
 def test_arguments() -> None:

@@ -14,8 +14,7 @@ from elastic_daemon.cli.drill.corruption_report import CorruptionResult, Finding
 from elastic_daemon.cli.drill.load import make_cacheable_prompts, make_prompts
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.wire.corruption_fault import Corruption
-from tests.unit.cli.drill_stream import stream
-from tests.unit.cli.test_drill import options
+from tests.unit.cli.drill_stream import options, stream
 from training.data import solve
 
 DAMAGED_AT, DETECTED_AT = 10.0, 20.0

@@ -6,80 +6,31 @@ import argparse
 import io
 import os
 import re
-import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 
-from elastic_daemon.cli import entrypoint, make_parser
 from elastic_daemon.cli.commands import status as status_command
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.shutdown import EXIT_FRONTEND_FAILED, EXIT_START_FAILED, EXIT_STOPPED
 from elastic_daemon.errors import StartError
+from tests.support.command_parsers import all_commands, parse_command
 from tests.support.documents import ROOT
-from tests.unit.cli.command_line import run, serving
-from tests.unit.cli.test_status_commands import Plane
+from tests.unit.cli.command_line import Plane, run, serving
 from watchdog.cli import main as watchdog_main
-from watchdog.cli import make_parser as watchdog_parser
 from watchdog.status import write_status
 
 EXAMPLE = re.compile(r"^(?:  |example: )((?:\w+=\S+ )*elastic-(?:daemon|watchdog) .*?)(?:   .*| \\)?$", re.MULTILINE)
 
 
-def commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    """Yield all subcommands, including those of `simulate`."""
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for child in action.choices.values():
-                yield child
-                yield from commands(child)
-
-
-def all_commands() -> list[argparse.ArgumentParser]:
-    return [*commands(make_parser()), *commands(watchdog_parser())]
-
-
 def examples_of(parser: argparse.ArgumentParser) -> list[str]:
     joined = re.sub(r" \\\n +", " ", parser.epilog or "")
     return EXAMPLE.findall(joined)
-
-
-def parse_command(line: str) -> argparse.Namespace:
-    """Parse a command line as the program would, ignoring pipes and redirections."""
-    words = shlex.split(line, comments=True)
-    while "=" in words[0]:
-        words.pop(0)
-    end = next((index for index, word in enumerate(words) if word in ("|", ">", ">>", "&")), len(words))
-    program, *argv = words[:end]
-    if Path(program).name == "elastic-watchdog":
-        return watchdog_parser().parse_args(argv)
-    model = argv.pop(1) if argv[0] in entrypoint.VLLM_FLAG_COMMANDS and len(argv) > 1 and argv[1][0] != "-" else None
-    args, rest = make_parser().parse_known_args(argv)
-    assert not rest or argv[0] in entrypoint.VLLM_FLAG_COMMANDS, rest
-    assert not any(word.startswith("--") and word.partition("=")[0] not in VLLM_FLAGS for word in rest), rest
-    return argparse.Namespace(**{**vars(args), "model": model or vars(args).get("model")})
-
-
-VLLM_FLAGS = {
-    "--max-model-len",
-    "--enforce-eager",
-    "--gpu-memory-utilization",
-    "--quantization",
-    "--enable-lora",
-    "--lora-modules",
-    "--data-parallel-address",
-    "--data-parallel-hybrid-lb",
-    "--data-parallel-rpc-port",
-    "--data-parallel-size-local",
-    "--data-parallel-start-rank",
-    "--headless",
-}
-"""The vLLM flags that examples use."""
 
 
 @pytest.mark.parametrize("parser", all_commands(), ids=lambda parser: parser.prog)

@@ -16,12 +16,9 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources
 from tests.support.certificates import SignedCertificate, write_ca_signed
 from tests.unit.api.fake_control_plane import FakeControlPlane
-from tests.unit.cli.command_line import Server, run, serving
+from tests.unit.cli.command_line import COMMANDS, Server, run, serving
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("clean_environment")]
-
-OPERATIONS = ("scale 5", "drain 1", "release 1", "exclude 2", "release 2", "automation off", "automation")
-COMMANDS = ("status", "status --json", "events", *OPERATIONS)
 
 
 @pytest.fixture

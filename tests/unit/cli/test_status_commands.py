@@ -22,65 +22,15 @@ from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.commands import status as status_command
 from elastic_daemon.cli.commands.status import follow_events, format_event, render_status
 from elastic_daemon.cli.console import format_duration, format_recovery
-from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
-from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
+from elastic_daemon.controller.protocol import RankHealth
 from elastic_daemon.errors import DaemonUnreachable
 from tests.support.messages import numbers_in
-from tests.unit.api.fake_control_plane import FakeControlPlane
-from tests.unit.cli.command_line import Server, run, serving
+from tests.unit.cli.command_line import Plane, Server, run, serving
 from watchdog import cli as watchdog_cli
 from watchdog.status import status_path, write_status
 
 pytestmark = pytest.mark.long
-
-SHRINK = RecoveryReport(
-    epoch=7,
-    kind=RecoveryKind.SHRINK,
-    ranks=(2,),
-    cause="rank 2: process ended",
-    seconds={"detect": 0.0012, "fence": 0.002, "total": 0.0884},
-    requests=RequestCounts(kept=9, replayed=3, restarted=0, lost=0),
-)
-
-
-class Plane(FakeControlPlane):
-    """A control plane with a fixed status."""
-
-    def __init__(self, status: Status | None = Status.DEGRADED) -> None:
-        super().__init__()
-        self.status = status
-
-    def health(self) -> HealthView:
-        return HealthView(
-            snapshot=self._snapshot(self.status) if self.status is not None else None,
-            model="tiny-moe",
-            target=4,
-            in_flight=12,
-            in_flight_by_rank={0: 12},
-            pids={(0, 1): (4711,)},
-            wall_clock_offset=datetime.now(UTC).timestamp() - 1000,
-        )
-
-    def _snapshot(self, status: Status) -> HealthSnapshot:
-        return HealthSnapshot(
-            status=status,
-            reason="rank 2: process ended [not markup]",
-            doing="serving",
-            epoch=7,
-            target=4,
-            active=3,
-            expert_safety=None,
-            survivable_losses=1,
-            ranks=(
-                RankHealth(0, RankState.ACTIVE, 1000 - 192.0, None, 1),
-                RankHealth(2, RankState.EXCLUDED, 1000 - 5.0, "process ended", 3),
-            ),
-            last_recovery=SHRINK,
-            last_shrink=SHRINK,
-            last_grow=None,
-            frontend_ready=True,
-        )
 
 
 @pytest.mark.parametrize(

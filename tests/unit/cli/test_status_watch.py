@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from elastic_daemon.cli.client import DaemonEndpoint
-from tests.unit.cli.command_line import run, serving
-from tests.unit.cli.test_status_commands import Plane
+from tests.unit.cli.command_line import Plane, run, serving
 
 pytestmark = pytest.mark.long
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from typing import Any, TypeVar
+
+import msgspec
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.experts.respread import plan_respread
+from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.membership import MEMBER_STATES, SERVING_STATES, RankState, Status
 from elastic_daemon.controller.placement import Placement, initial
 from elastic_daemon.controller.policy import Policy
@@ -263,3 +267,28 @@ def unavailable_shell() -> Shell:
 
 def killed(actions):
     return [kill.rank for kill in of(p.KillRank, actions)]
+
+
+def fail_over(
+    shell: Shell, *dead: int, frontend: FrontendState = FrontendState.READY, gpus: GpuPool | None = None
+) -> list[p.Action]:
+    """Restore a new controller from the last snapshot, one second later. The `dead` ranks have exited meanwhile."""
+    assert shell.snapshot is not None
+    snapshot = msgspec.json.decode(msgspec.json.encode(shell.snapshot), type=p.ControllerSnapshot)
+    assert snapshot == shell.snapshot
+    live_ranks = {(saved.rank, saved.incarnation) for saved in snapshot.ranks if saved.rank not in dead}
+    shell.now += 1.0
+    shell.controller = Controller(shell.policy, shell.now, gpus)
+    actions = shell.strip_snapshot(shell.controller.restore(shell.now, snapshot, live_ranks, frontend, ()))
+    shell.actions += actions
+    return actions
+
+
+RESTORING = replace(POLICY, restore=True)
+
+
+def degraded() -> Shell:
+    """Return a shell in which rank 2 of 4 was lost, and the others serve."""
+    shell = Shell(RESTORING).serve()
+    shell.exited(2)
+    return shell.recover(0, 1, 3)

@@ -11,8 +11,7 @@ from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState
 from elastic_daemon.controller.nodes.head_failover import make_portable
 from elastic_daemon.controller.policy import AutoscaleConfig
-from tests.unit.controller.driver import POLICY, Shell, events, of
-from tests.unit.controller.test_failover import fail_over
+from tests.unit.controller.driver import POLICY, Shell, events, fail_over, of
 
 WINDOW_S = 40.0
 

@@ -14,35 +14,23 @@ from elastic_daemon.controller.nodes.head_failover import NodeReport, Replicated
 from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from tests.unit.controller.driver import LAYERS, POLICY, Shell, events, killed, of, published
-from tests.unit.controller.test_failover import fail_over
-
-A, B, C, D, SPARE = GPUS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d", "GPU-spare")
-CHECKING = replace(POLICY, integrity_checks=True)  # without automatic restarts
-TIGHT = replace(CHECKING, target=2)  # no rank can be spared
-SINGLE = replace(CHECKING, target=1, max_ranks=1, slots=16)
-SLOTS = ((0, 1), (1, 5))
-
-
-def serving(policy: Policy = CHECKING, gpus: tuple[str, ...] | None = GPUS, shards: int = 1) -> Shell:
-    return Shell(policy, GpuPool(gpus, 1, 0.0, shards=shards)).serve()
-
-
-def corrupt(
-    shell: Shell, rank: int, serial: int = 1, *, dense: bool = False, shard: int = 0, tensor: str | None = None
-) -> list[p.Action]:
-    tensors, slots = (tensor or f"w{rank}",), () if dense else SLOTS
-    epoch = shell.controller.epoch
-    return shell.send(p.RankCorrupted(*shell.identity(rank), epoch, serial, shard, tensors, slots, dense, 86400.0))
-
-
-def repair_of(actions: list[p.Action]) -> str:
-    (event,) = events("corruption_detected", actions)
-    return event["action"]
-
-
-def barred(shell: Shell) -> set[str]:
-    return {gpu for store in of(p.StoreBarred, shell.actions)[-1:] for gpu in store.barred}
+from tests.unit.controller.corrupt_ranks import (
+    CHECKING,
+    GPUS,
+    SINGLE,
+    SLOTS,
+    SPARE,
+    TIGHT,
+    A,
+    B,
+    C,
+    D,
+    barred,
+    corrupt,
+    repair_of,
+    serving,
+)
+from tests.unit.controller.driver import LAYERS, Shell, events, fail_over, killed, of, published
 
 
 def reloaded(actions: list[p.Action]) -> list[tuple[int, int, int]]:

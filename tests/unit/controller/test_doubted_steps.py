@@ -20,10 +20,8 @@ from elastic_daemon.controller.integrity.doubted_steps import (
 )
 from elastic_daemon.controller.nodes.head_failover import _merge_doubts
 from elastic_daemon.controller.scaling.planned_changes import CHECK_TIMEOUT_S
-from tests.unit.controller.driver import POLICY, Shell, events, of
-from tests.unit.controller.test_corruption import GPUS, corrupt, serving
-from tests.unit.controller.test_failover import fail_over
-from tests.unit.controller.test_integrity_checks import RIGHT, WRONG, answer, asked, audited, respond
+from tests.unit.controller.corrupt_ranks import GPUS, RIGHT, WRONG, answer, asked, audited, corrupt, respond, serving
+from tests.unit.controller.driver import POLICY, Shell, events, fail_over, of
 
 START = first_step(1)
 WITHOUT_LOADS = replace(POLICY, integrity_checks=True, slots=POLICY.experts)

@@ -7,8 +7,7 @@ import pytest
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import Status
 from tests.support.messages import numbers_in
-from tests.unit.controller.driver import LAYERS, POLICY, Shell, killed, of
-from tests.unit.controller.test_failover import fail_over
+from tests.unit.controller.driver import LAYERS, POLICY, Shell, fail_over, killed, of
 
 USUAL, OTHER = p.Layout("1", "Triton on H100"), p.Layout("2", "Cutlass on B200")
 RESTORING = replace(POLICY, restore=True)

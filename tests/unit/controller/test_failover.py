@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import msgspec
 import pytest
 
 from elastic_daemon.controller import protocol as p
@@ -15,7 +14,7 @@ from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.recovery.supervisor_failover import REASON_DIED_IN_FAILOVER
 from elastic_daemon.controller.shutdown import REASON_DRAIN_TIMEOUT
 from elastic_daemon.controller.state import Phase
-from tests.unit.controller.driver import POLICY, Shell, events, killed, of, published
+from tests.unit.controller.driver import POLICY, Shell, events, fail_over, killed, of, published
 
 A, B, C, D, SPARE = GPUS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d", "GPU-spare")
 RESTORING = replace(POLICY, restore=True)
@@ -23,21 +22,6 @@ RESTORING = replace(POLICY, restore=True)
 
 def pool() -> GpuPool:
     return GpuPool(GPUS, 1, 2.0)
-
-
-def fail_over(
-    shell: Shell, *dead: int, frontend: FrontendState = FrontendState.READY, gpus: GpuPool | None = None
-) -> list[p.Action]:
-    """Restore a new controller from the last snapshot, one second later. The `dead` ranks have exited meanwhile."""
-    assert shell.snapshot is not None
-    snapshot = msgspec.json.decode(msgspec.json.encode(shell.snapshot), type=p.ControllerSnapshot)
-    assert snapshot == shell.snapshot
-    live_ranks = {(saved.rank, saved.incarnation) for saved in snapshot.ranks if saved.rank not in dead}
-    shell.now += 1.0
-    shell.controller = Controller(shell.policy, shell.now, gpus)
-    actions = shell.strip_snapshot(shell.controller.restore(shell.now, snapshot, live_ranks, frontend, ()))
-    shell.actions += actions
-    return actions
 
 
 def test_live_ranks_regroup_in_a_new_epoch() -> None:

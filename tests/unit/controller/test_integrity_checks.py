@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 import pytest
@@ -11,37 +10,25 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.integrity.audit_vote import Voter, vote
 from elastic_daemon.controller.integrity.checks import MAX_TIME_SHARE
 from elastic_daemon.controller.membership import RankState, Status
+from tests.unit.controller.corrupt_ranks import (
+    CHECKING,
+    GPUS,
+    RIGHT,
+    SINGLE,
+    TIGHT,
+    WRONG,
+    B,
+    answer,
+    asked,
+    audited,
+    barred,
+    checked,
+    corrupt,
+    repair_of,
+    respond,
+    serving,
+)
 from tests.unit.controller.driver import Shell, events, killed, of
-from tests.unit.controller.test_corruption import CHECKING, GPUS, SINGLE, TIGHT, B, barred, corrupt, repair_of, serving
-
-RIGHT, WRONG = (5.0, -3.0), (5.0, 40.0)
-
-
-def checked(shell: Shell, rank: int, serial: int = 0, audit=RIGHT, seconds: float = 0.0) -> list[p.Action]:
-    return shell.send(p.RankChecked(*shell.identity(rank), shell.controller.epoch, serial, 4.0, seconds, (audit,)))
-
-
-def answer(shell: Shell, audits: Mapping[int, tuple[float, ...]] | None = None, seconds: float = 0.0) -> list[p.Action]:
-    """Answer the latest group check on all members."""
-    serial, audits = of(p.CheckIntegrity, shell.actions)[-1].serial, audits or {}
-    return [a for rank in shell.serving for a in checked(shell, rank, serial, audits.get(rank, RIGHT), seconds)]
-
-
-def asked(actions: list[p.Action]) -> list[int]:
-    return [check.rank for check in of(p.CheckIntegrity, actions)]
-
-
-def audited(shell: Shell) -> Shell:
-    """Let a second pass, with a clean rolling check on every rank."""
-    shell.send(p.Tick(), after=1.0)
-    assert not [action for rank in shell.serving for action in checked(shell, rank)]
-    return shell
-
-
-def respond(shell: Shell) -> Shell:
-    while shell.respond_once():
-        pass
-    return shell
 
 
 def test_health_has_the_last_check_of_the_current_incarnation() -> None:

@@ -10,8 +10,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.shutdown import REASON_DRAIN_TIMEOUT
 from elastic_daemon.controller.state import Phase
-from tests.unit.controller.driver import POLICY, Shell, of
-from tests.unit.controller.test_rejoin import degraded
+from tests.unit.controller.driver import POLICY, Shell, degraded, of
 
 
 def joining() -> Shell:

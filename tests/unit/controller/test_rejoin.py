@@ -2,23 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.rank_starts import RestartBackoff
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.state import Phase
 from tests.support.messages import numbers_in
-from tests.unit.controller.driver import POLICY, Shell, of, published
-
-RESTORING = replace(POLICY, restore=True)
-
-
-def degraded() -> Shell:
-    """Return a shell in which rank 2 of 4 was lost, and the others serve."""
-    shell = Shell(RESTORING).serve()
-    shell.exited(2)
-    return shell.recover(0, 1, 3)
+from tests.unit.controller.driver import POLICY, RESTORING, Shell, degraded, of, published
 
 
 def test_lost_rank_is_restarted_and_joins() -> None:

@@ -23,7 +23,7 @@ from elastic_daemon.telemetry.integrity import NON_FINITE_OUTCOMES
 from elastic_daemon.telemetry.metrics import PRESERVED_LABELS, Metrics
 from tests.support.documents import ROOT
 from tests.unit.api.fake_control_plane import AUTOSCALE_POLICY, FakeControlPlane
-from tests.unit.telemetry.test_metrics import EXPORTED, VIEW
+from tests.unit.telemetry.exported_metrics import EXPORTED, VIEW
 
 DEPLOY = ROOT / "deploy"
 VLLM: dict[str, dict[str, Any]] = json.loads((Path(__file__).parent / "data" / "vllm_metrics.json").read_text())[

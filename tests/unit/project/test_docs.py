@@ -42,7 +42,7 @@ from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
 from scripts import cli_doc, config_doc, flags_doc, support_matrix_doc
 from tests.support.documents import CODE_BLOCK, DOCS, DOCUMENTS, ROOT, anchors, prose, spans
-from tests.unit.telemetry.test_metrics import EXPORTED
+from tests.unit.telemetry.exported_metrics import EXPORTED
 from watchdog.cli import make_parser as watchdog_parser
 from watchdog.policy.verdict import Verdict
 

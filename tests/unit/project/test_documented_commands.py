@@ -7,6 +7,7 @@ import shlex
 
 import pytest
 
+from tests.support.command_parsers import parse_command
 from tests.support.documented_commands import (
     BENCH_COMMAND,
     BENCH_SMOKE_ARGS,
@@ -19,7 +20,6 @@ from tests.support.documented_commands import (
     is_covered,
 )
 from tests.support.documents import ROOT, Command, commands
-from tests.unit.cli.test_help import parse_command
 
 COMMANDS = commands()
 LINES = {fill_placeholders(command.line) for command in COMMANDS}

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from tests.support.command_parsers import all_commands
 from tests.support.documented_commands import (
     BENCH_SMOKE_ARGS,
     GENERATOR_COMMAND,
@@ -25,8 +26,7 @@ from tests.support.documented_commands import (
 )
 from tests.support.documents import ROOT, commands
 from tests.unit.cli.command_line import run
-from tests.unit.cli.test_help import all_commands
-from tests.unit.project.test_units import environment
+from tests.unit.project.installation import environment
 from watchdog.cli import main as watchdog_main
 
 pytestmark = pytest.mark.long

@@ -8,8 +8,6 @@ import json
 import re
 import shlex
 import ssl
-import subprocess
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -25,17 +23,14 @@ from elastic_daemon.head.supervisor.systemd import EXIT_TIMEOUT_S
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
+from tests.support.command_parsers import parse_command
 from tests.support.documents import ROOT, commands
-from tests.support.tools import require
-from tests.unit.cli.test_help import parse_command
+from tests.unit.project.helm_chart import AUTOSCALED, CHART, MULTI, SINGLE, container_of, helm, of_kind, pods, render
 from tests.unit.project.kubernetes_schemas import validate
 from tests.unit.settings.test_joined_flags import JOINED, VALID
 
-CHART = ROOT / "deploy" / "helm" / "elastic-daemon"
 ALERTS = ROOT / "deploy" / "prometheus" / "alerts.yml"
 
-SINGLE = "image.repository=registry.example:5000/elastic-daemon,model=org/model,gpus=8"
-MULTI = f"{SINGLE},gpus=24,gpusPerNode=8"
 CPU = "image.repository=elastic-daemon,device=cpu,gpus=4"
 EXISTING_SECRETS = "secrets.apiKey=a,secrets.adminKey=b,secrets.hostsKey=c,secrets.huggingFaceToken=d"
 CUSTOMIZED = ",".join((
@@ -50,39 +45,11 @@ CUSTOMIZED = ",".join((
     "head.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].topologyKey=zone",
     "networkPolicy.clients[0].podSelector.matchLabels.app=gateway",
 ))  # fmt: skip
-AUTOSCALED = f"{MULTI},gpus=32,autoscale.mode=on,autoscale.minGpus=16"
 KEDA = f"{AUTOSCALED},autoscale.scaler=keda,worker.spares=1"
 MODES = {"single": SINGLE, "multi": MULTI, "cpu": CPU, "cpu-multi": f"{CPU},gpusPerNode=2", "customized": CUSTOMIZED}
 
 each_mode = pytest.mark.parametrize("values", MODES.values(), ids=MODES)
 each_multi_node_mode = pytest.mark.parametrize("values", [MULTI, CUSTOMIZED], ids=["multi", "customized"])
-
-
-def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
-    require("helm")
-    return subprocess.run(["helm", *arguments], capture_output=True, text=True, timeout=60, check=False, cwd=ROOT)
-
-
-@cache
-def render(values: str) -> list[dict[str, Any]]:
-    result = helm("template", "llm", str(CHART), "--namespace", "ns", "--set", values)
-    assert result.returncode == 0, result.stderr
-    return [resource for resource in yaml.safe_load_all(result.stdout) if resource]
-
-
-def of_kind(values: str, kind: str) -> list[dict[str, Any]]:
-    return [resource for resource in render(values) if resource["kind"] == kind]
-
-
-def pods(values: str) -> dict[str, dict[str, Any]]:
-    """Return the pods and pod templates by component."""
-    templates = [resource["spec"]["template"] for kind in ("Deployment", "Job") for resource in of_kind(values, kind)]
-    return {pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod for pod in templates + of_kind(values, "Pod")}
-
-
-def container_of(pod: dict[str, Any]) -> dict[str, Any]:
-    [container] = pod["spec"]["containers"]
-    return container
 
 
 def arguments_of(pod: dict[str, Any]) -> list[str]:

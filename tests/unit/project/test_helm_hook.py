@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from elastic_daemon.cluster.compatibility import describe
-from tests.unit.project.test_helm import AUTOSCALED, MULTI, SINGLE, container_of, of_kind, pods
+from tests.unit.project.helm_chart import AUTOSCALED, MULTI, SINGLE, container_of, of_kind, pods
 
 
 class Head(HTTPServer):

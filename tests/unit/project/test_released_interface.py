@@ -34,9 +34,9 @@ from elastic_daemon.settings.sources import NON_SETTING_ENV_VARS
 from elastic_daemon.settings.toml_file import from_toml
 from tests.support.documents import ROOT
 from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
-from tests.unit.project.test_units import environment, make
-from tests.unit.telemetry.test_event_levels import documented
-from tests.unit.telemetry.test_metrics import EXPORTED
+from tests.unit.project.installation import environment, make
+from tests.unit.telemetry.documented_events import documented
+from tests.unit.telemetry.exported_metrics import EXPORTED
 from watchdog.cli import make_parser as watchdog_parser
 from watchdog.policy.signals import load_signal_table
 from watchdog.policy.state import StateStore

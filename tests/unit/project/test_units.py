@@ -21,9 +21,10 @@ from elastic_daemon.head.supervisor.systemd import EXIT_TIMEOUT_S
 from elastic_daemon.settings.reference import reloadable_settings
 from elastic_daemon.settings.schema import Device, Settings
 from elastic_daemon.settings.sources import CONFIG_ENV_VAR, load_settings
+from tests.support.command_parsers import parse_command
 from tests.support.documents import ROOT
 from tests.support.tools import require
-from tests.unit.cli.test_help import parse_command
+from tests.unit.project.installation import environment, make
 from watchdog import nccl
 from watchdog.service import TICK_INTERVAL_S
 from watchdog.system.logs import JOURNAL_SOCKET
@@ -50,27 +51,6 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     prefix = tmp_path_factory.mktemp("prefix")
     make("install", prefix, environment(tmp_path_factory.mktemp("venv")))
     return prefix
-
-
-def environment(venv: Path) -> Path:
-    """Create a fake environment whose programs print their arguments."""
-    python = venv / "bin" / "python"
-    python.parent.mkdir(parents=True)
-    python.write_text('#!/bin/sh\necho "$@"\n')
-    python.chmod(0o755)
-    return venv
-
-
-def make(target: str, prefix: Path, venv: Path, **more: str) -> subprocess.CompletedProcess[str]:
-    variables = {"PREFIX": str(prefix), "SYSCONFDIR": str(prefix / "etc"), "VENV": str(venv), **more}
-    return subprocess.run(
-        ["make", "--no-print-directory", target, *(f"{name}={value}" for name, value in variables.items())],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
 
 
 def path_of(installed: Path, name: str) -> Path:

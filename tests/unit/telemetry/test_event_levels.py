@@ -12,19 +12,7 @@ from structlog.testing import capture_logs
 
 from elastic_daemon.telemetry.events import ERROR_EVENTS, INFO_OVERRIDES, WARNING_EVENTS, EventLog, get_event_level
 from elastic_daemon.telemetry.logs import configure_logging
-from tests.support.documents import ROOT
-
-ROW = re.compile(r"^\| (`\w+`(?:, `\w+`)*) \| (\w+)(; .*?)? \|", re.MULTILINE)
-
-
-def documented() -> dict[str, tuple[str, str]]:
-    """Return each documented event's level, and the condition, if any, under which it is only info."""
-    table = (ROOT / "docs" / "events.md").read_text(encoding="utf-8").partition("## All events")[2]
-    rows = [
-        (name, level, exception) for names, level, exception in ROW.findall(table) for name in re.findall(r"\w+", names)
-    ]
-    assert len(rows) > 40
-    return {name: (level, exception) for name, level, exception in rows}
+from tests.unit.telemetry.documented_events import documented
 
 
 def test_docs_list_the_level_of_each_event() -> None:

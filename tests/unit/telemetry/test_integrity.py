@@ -16,7 +16,7 @@ from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.integrity import NON_FINITE_EVENT_INTERVAL_S, IntegrityMetrics, NonFiniteLog
 from elastic_daemon.wire.frontend_messages import FrontendStats
-from tests.unit.telemetry.test_metrics import _rendered
+from tests.unit.telemetry.exported_metrics import render_metrics
 
 
 async def test_the_supervisor_counts_findings_checks_and_requests() -> None:
@@ -35,7 +35,7 @@ async def test_the_supervisor_counts_findings_checks_and_requests() -> None:
         ("elastic_integrity_check_seconds_total", ""): 0.5,
         ("elastic_non_finite_logits_total", "failed"): 3,
     }
-    assert _rendered(supervisor.metrics).items() >= expected.items()
+    assert render_metrics(supervisor.metrics).items() >= expected.items()
 
 
 def test_gauges_follow_the_serving_rank_that_is_furthest_behind() -> None:

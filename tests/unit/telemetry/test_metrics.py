@@ -13,7 +13,6 @@ from typing import Any
 
 import httpx
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_daemon.api.group_reports import MAX_RECOVERIES
 from elastic_daemon.api.routes.app import make_control_app
@@ -32,56 +31,7 @@ from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics, TokenGapTracker, monitor_loop_lag
 from elastic_daemon.wire.frontend_messages import FrontendStats
 from tests.unit.api.fake_control_plane import AUTOSCALE_POLICY, FakeControlPlane
-
-EXPORTED = {
-    "elastic_autoscale_demand_ranks": ("gauge", ()),
-    "elastic_autoscale_enabled": ("gauge", ()),
-    "elastic_autoscale_gpu_seconds_saved_total": ("counter", ()),
-    "elastic_autoscale_recommended_hosts": ("gauge", ()),
-    "elastic_autoscale_recommended_ranks": ("gauge", ()),
-    "elastic_autoscale_scale_downs_total": ("counter", ()),
-    "elastic_client_gap_seconds": ("histogram", ()),
-    "elastic_control_loop_lag_seconds": ("histogram", ()),
-    "elastic_corruptions_total": ("counter", ("cause", "action")),
-    "elastic_epoch": ("gauge", ()),
-    "elastic_event_streams": ("gauge", ()),
-    "elastic_event_streams_dropped_total": ("counter", ()),
-    "elastic_expert_load_bytes_total": ("counter", ("source",)),
-    "elastic_expert_load_seconds_total": ("counter", ("source",)),
-    "elastic_expert_safety": ("gauge", ()),
-    "elastic_in_flight": ("gauge", ()),
-    "elastic_integrity_check_age_seconds": ("gauge", ()),
-    "elastic_integrity_check_seconds_total": ("counter", ()),
-    "elastic_integrity_checks_total": ("counter", ()),
-    "elastic_integrity_unchecked_ranks": ("gauge", ()),
-    "elastic_integrity_inconclusive_audits_total": ("counter", ()),
-    "elastic_integrity_period_seconds": ("gauge", ()),
-    "elastic_kv_pool_bytes": ("gauge", ()),
-    "elastic_kv_pool_protected_ratio": ("gauge", ()),
-    "elastic_moved_tokens_total": ("counter", ("how",)),
-    "elastic_non_finite_logits_total": ("counter", ("outcome",)),
-    "elastic_ranks": ("gauge", ("state",)),
-    "elastic_ranks_wanted": ("gauge", ()),
-    "elastic_recovery_seconds": ("histogram", ("kind", "phase")),
-    "elastic_requests_lost_total": ("counter", ()),
-    "elastic_requests_refused_total": ("counter", ()),
-    "elastic_requests_preserved_total": ("counter", ("how",)),
-    "elastic_status": ("gauge", ("status",)),
-    "elastic_survivable_losses": ("gauge", ()),
-    "elastic_watchdog_up": ("gauge", ()),
-    "elastic_watchdog_verdicts_total": ("counter", ("signal", "verdict")),
-}
-
-VIEW = HealthView(None, "m", 4, 0, {}, {}, 0.0)
-
-
-def _rendered(metrics: Metrics, view: HealthView = VIEW) -> dict[tuple[str, str], float]:
-    """Return the sample values by name and comma-joined label values."""
-    return {
-        (sample.name, ",".join(sample.labels.values())): sample.value
-        for family in text_string_to_metric_families(metrics.render(view))
-        for sample in family.samples
-    }
+from tests.unit.telemetry.exported_metrics import EXPORTED, VIEW, render_metrics
 
 
 def test_exported_metrics() -> None:
@@ -109,7 +59,7 @@ def test_all_metrics_use_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_gauges_before_the_controller_exists() -> None:
-    samples = _rendered(Metrics())
+    samples = render_metrics(Metrics())
     assert samples["elastic_ranks_wanted", ""] == 4
     assert samples["elastic_status", "starting"] == 1
     assert sum(samples["elastic_status", status.value] for status in Status) == 1
@@ -123,7 +73,7 @@ def test_autoscale_metrics_follow_the_report() -> None:
 
     def rendered(report: AutoscaleReport) -> dict[str, float]:
         assert view.snapshot is not None
-        samples = _rendered(metrics, replace(view, snapshot=replace(view.snapshot, autoscale=report)))
+        samples = render_metrics(metrics, replace(view, snapshot=replace(view.snapshot, autoscale=report)))
         return {name.removeprefix("elastic_autoscale_"): value for (name, _), value in samples.items()}
 
     report = AutoscaleReport("advise", True, 4.5, 5, 2, 4, 3, 6, 0.5, "")
@@ -140,13 +90,13 @@ def test_scale_downs_are_counted_apart_from_losses() -> None:
         snapshot = plane.health().snapshot
         assert snapshot is not None and snapshot.last_shrink is not None
         plane.metrics.record_recovery(snapshot.last_shrink)
-        assert _rendered(plane.metrics, plane.health())["elastic_autoscale_scale_downs_total", ""] == 1
-    assert _rendered(plane.metrics)["elastic_recovery_seconds_count", "shrink,total"] == 2
+        assert render_metrics(plane.metrics, plane.health())["elastic_autoscale_scale_downs_total", ""] == 1
+    assert render_metrics(plane.metrics)["elastic_recovery_seconds_count", "shrink,total"] == 2
 
 
 def test_watchdog_down() -> None:
     view = HealthView(None, "m", 4, 0, {}, {}, 0.0, watchdog=WatchdogView("spawn", "down", None, "exited"))
-    assert _rendered(Metrics(), view)["elastic_watchdog_up", ""] == 0
+    assert render_metrics(Metrics(), view)["elastic_watchdog_up", ""] == 0
 
 
 def test_front_end_stats_feed_gaps_and_refusals() -> None:
@@ -156,7 +106,7 @@ def test_front_end_stats_feed_gaps_and_refusals() -> None:
     # A previous supervisor has counted the first 500 refusals.
     link.on_message(peer, FrontendStats(0, {}, refused=500, refusal_reason=None, token_gaps=()))
     link.on_message(peer, FrontendStats(2, {0: 2}, refused=501, refusal_reason=None, token_gaps=(0.12, 3.0)))
-    samples = _rendered(metrics)
+    samples = render_metrics(metrics)
     assert samples["elastic_requests_refused_total", ""] == 1
     assert samples["elastic_client_gap_seconds_count", ""] == 2
     assert samples["elastic_client_gap_seconds_bucket", "0.15"] == 1
@@ -171,7 +121,7 @@ def test_front_end_stats_feed_the_token_counts() -> None:
     link.on_message(peer, FrontendStats(0, {}, 0, None, (), True, {7: (900, 12), 8: (100, 3)}, protected_share=0.5))
     assert metrics.totals()["tokens"] == {"restored": 1000, "recomputed": 15}
     assert link.recoveries.latest["last_shrink"]["tokens"] == {"restored": 900, "recomputed": 12}
-    assert _rendered(metrics)["elastic_kv_pool_protected_ratio", ""] == 0.5
+    assert render_metrics(metrics)["elastic_kv_pool_protected_ratio", ""] == 0.5
 
 
 async def test_blocked_loop_shows_as_lag() -> None:
@@ -228,7 +178,7 @@ async def test_totals_agree_with_the_metrics() -> None:
         totals = response.json()
         recoveries = (await client.get("/recoveries")).json()
     assert len(response.content) < 1000, "the dashboard polls this route"
-    samples = _rendered(plane.metrics)
+    samples = render_metrics(plane.metrics)
     requests = totals["requests"]
     assert requests == {
         **{how: samples["elastic_requests_preserved_total", how] for how in ("kept", "replayed", "restarted", "moved")},

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.support.timing import wait_until
 from watchdog.bindings import Bindings
 from watchdog.daemon_client import DaemonClient, parse_response, send_request
 from watchdog.delivery import DeliveryQueue
@@ -80,18 +80,12 @@ async def delivering(directory: Path) -> AsyncIterator[tuple[DeliveryQueue, Fake
         task.cancel()
 
 
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 async def test_most_severe_verdict_first_and_gpu_list_last(tmp_path: Path) -> None:
     async with FakeDaemon().serving(tmp_path / "http.sock") as daemon, delivering(tmp_path) as (delivery, _):
         delivery.enqueue_gpus()
         delivery.enqueue_verdict(make_update("GPU-a", Verdict.SUSPECT))
         delivery.enqueue_verdict(make_update("GPU-b"))
-        await until(lambda: len(daemon.requests) == 3)
+        await wait_until(lambda: len(daemon.requests) == 3)
         assert [path for _, path, _ in daemon.requests] == [
             "/watchdog/verdicts/GPU-b-exclude-1", "/watchdog/verdicts/GPU-a-suspect-1", "/watchdog/gpus",
         ]  # fmt: skip
@@ -102,10 +96,10 @@ async def test_gpu_list_is_built_when_sent(tmp_path: Path) -> None:
     """The daemon is down at first, and the list changes before it is up."""
     async with delivering(tmp_path) as (delivery, source):
         delivery.enqueue_gpus()
-        await until(lambda: source.errors)
+        await wait_until(lambda: source.errors)
         source.gpus = (GpuFitness("GPU-a", 0, False, "gone", Verdict.EXCLUDE, "xid:79"),)
         async with FakeDaemon().serving(tmp_path / "http.sock") as daemon:
-            await until(lambda: daemon.requests)
+            await wait_until(lambda: daemon.requests)
             assert b'"fit": false' in daemon.requests[0][2]
 
 
@@ -113,14 +107,14 @@ async def test_5xx_is_retried_and_4xx_is_not(tmp_path: Path) -> None:
     async with FakeDaemon().serving(tmp_path / "http.sock") as daemon, delivering(tmp_path) as (delivery, source):
         daemon.statuses = [503, 500]
         delivery.enqueue_gpus()
-        await until(lambda: len(daemon.requests) == 3)
+        await wait_until(lambda: len(daemon.requests) == 3)
         assert not source.errors, "5xx does not mean unreachable"
         daemon.statuses = [422, 422]
         delivery.enqueue_verdict(make_update("GPU-a"))
         delivery.enqueue_gpus()
-        await until(lambda: len(daemon.requests) == 5)
+        await wait_until(lambda: len(daemon.requests) == 5)
         delivery.enqueue_verdict(make_update("GPU-b"))
-        await until(lambda: len(daemon.requests) == 6)
+        await wait_until(lambda: len(daemon.requests) == 6)
         assert daemon.requests[5][1] == "/watchdog/verdicts/GPU-b-exclude-1"
 
 
@@ -128,7 +122,7 @@ async def test_stale_verdict_is_reevaluated(tmp_path: Path) -> None:
     async with FakeDaemon().serving(tmp_path / "http.sock") as daemon, delivering(tmp_path) as (delivery, source):
         daemon.statuses = [409]
         delivery.enqueue_verdict(make_update("GPU-a"))
-        await until(lambda: source.reevaluated)
+        await wait_until(lambda: source.reevaluated)
         assert source.reevaluated == [("GPU-a", 2)]
         assert delivery.pending_count == 0
 
@@ -138,7 +132,7 @@ async def test_unknown_gpu_list_is_not_sent(tmp_path: Path) -> None:
         source.gpus = None
         delivery.enqueue_gpus()
         delivery.enqueue_verdict(make_update("GPU-a"))
-        await until(lambda: daemon.requests)
+        await wait_until(lambda: daemon.requests)
         assert [path for _, path, _ in daemon.requests] == ["/watchdog/verdicts/GPU-a-exclude-1"]
 
 

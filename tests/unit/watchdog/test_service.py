@@ -13,7 +13,7 @@ import pytest
 from elastic_daemon.node.watchdog.process import WatchdogProcess
 from elastic_daemon.settings.schema import WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
-from tests.unit.watchdog.test_delivery import until
+from tests.support.timing import wait_until
 from watchdog.bindings import Binding, Bindings
 from watchdog.heartbeat import layout
 from watchdog.heartbeat.writer import HeartbeatWriter, page_path
@@ -36,7 +36,7 @@ async def test_release_applies_to_quarantine_that_is_loaded_later(tmp_path: Path
     file.rmdir()
     moved.rename(file)
     saver = asyncio.create_task(service._save_loop())
-    await until(lambda: not service._state.dirty)
+    await wait_until(lambda: not service._state.dirty)
     saver.cancel()
     quarantined = [gpu for gpu in earlier.gpus if service._state.get_record(gpu).history.quarantined]
     assert quarantined == ["GPU-b"]
@@ -71,10 +71,10 @@ async def test_daemon_reports_unreadable_heartbeat_page(
     reason = read_status(tmp_path)["page_not_read"]
     assert ("version" if cause == "version" else os.strerror(errno.EIO)) in reason
     assert reason in summarize_status(read_status(tmp_path))
-    await until(lambda: process.error)
+    await wait_until(lambda: process.error)
     assert process.error.endswith(f"rank: {reason}")
     observe()
-    await until(lambda: process.error is None)
+    await wait_until(lambda: process.error is None)
     await process.close()
     await supervising
     service._heartbeats.close()

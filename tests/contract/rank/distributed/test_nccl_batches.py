@@ -14,7 +14,7 @@ import torch
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.distributed import nccl_bindings
 from elastic_daemon.rank.distributed.nccl_lifecycle import NcclAbort
-from tests.contract.rank.distributed.test_nccl_errors import compile_library
+from tests.contract.rank.distributed.stub_libraries import compile_library
 
 pytestmark = pytest.mark.contract
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.rank.distributed.nccl_bindings import AsyncErrorPoller, make_async_error_reader
+from tests.contract.rank.distributed.stub_libraries import compile_library
 from tests.support.documents import ROOT
 from watchdog.heartbeat.reader import HeartbeatReader
 from watchdog.heartbeat.writer import HeartbeatWriter
@@ -43,13 +44,6 @@ for comm.error, comm.result in ((0, 0), (6, 0), (2, 0), (7, 0), (0, 4)):
 print(comm.calls)
 assert make_async_error_reader(object()) is None, "a torch without _comm_ptr"
 """
-
-
-def compile_library(path: Path, *args: str) -> Path:
-    path.parent.mkdir(exist_ok=True)
-    command = ["cc", "-shared", "-fPIC", f"-Wl,-soname,{path.name}", "-o", str(path), *args]
-    subprocess.run(command, check=True, timeout=60)
-    return path
 
 
 def test_reader_uses_the_nccl_that_torch_links(tmp_path: Path) -> None:

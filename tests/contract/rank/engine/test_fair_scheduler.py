@@ -17,7 +17,7 @@ from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticS
 from elastic_daemon.vllm_compat.request_group import get_group, set_group
 from elastic_daemon.vllm_compat.resume_request import make_resume_params
 from tests.contract.rank.engine.scheduler_parts import sampled
-from tests.contract.rank.engine.test_schedulers import BLOCK, MODEL, make_scheduler
+from tests.contract.rank.engine.small_scheduler import BLOCK, MODEL, make_scheduler
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 

@@ -3,36 +3,27 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any, ClassVar
 
-import numpy as np
 import pytest
 from structlog.testing import capture_logs
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import EngineArgs
-from vllm.sampling_params import SamplingParams, StructuredOutputsParams
 from vllm.utils.hashing import sha256
-from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
-from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.kv_cache_utils import init_none_hash
 from vllm.v1.engine import FinishReason
-from vllm.v1.request import Request, RequestStatus
-from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.request import RequestStatus
 from vllm.v1.structured_output.utils import choice_as_grammar
 
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.resume_request import make_resume_params, restore_output_tokens
-from tests.contract.rank.engine.scheduler_parts import attention, cache, sampled
+from tests.contract.rank.engine.grammar_bench import BLOCK, GRAMMAR, Bench
 
 pytestmark = pytest.mark.contract
 
-BLOCK = 16
-PROMPT = list(range(20, 20 + 2 * BLOCK))
-GRAMMAR = {"regex": "([0-9]{3};){40}"}
 SCHEMA = {"json": {"type": "array", "items": {"type": "integer"}, "minItems": 9}}
 CHOICE = {"choice": ["abcabd", "abcdab"]}
 SHORT = {"regex": "[0-9]{2}"}
@@ -51,62 +42,6 @@ CASES = [
 """Of the other backends, one does not support the bundled model's tokenizer, and one does not support this vLLM."""
 
 SCHEDULERS = [ElasticScheduler, ElasticAsyncScheduler]
-
-
-class Bench:
-    """A scheduler with helpers for structured output requests."""
-
-    def __init__(self, config: VllmConfig, scheduler_cls: type[ElasticScheduler], backend: str = "xgrammar") -> None:
-        config.cache_config.num_gpu_blocks = 64
-        self.manager = StructuredOutputManager(config)
-        self.scheduler = scheduler_cls(config, cache(64, attention(BLOCK)), self.manager, BLOCK)
-        self._backend = backend
-
-    def tokens(self, text: str) -> list[int]:
-        return list(self.manager.tokenizer.encode(text, add_special_tokens=False))
-
-    def admit(self, grammar: dict[str, Any], output: Sequence[int] = (), name: str = "request") -> Request:
-        """Add a request as the engine core does, and wait for its grammar."""
-        structured = StructuredOutputsParams(**grammar)
-        structured._backend = self._backend
-        params = SamplingParams(max_tokens=64, ignore_eos=True, structured_outputs=structured)
-        hasher = get_request_block_hasher(BLOCK, sha256)
-        request = Request(
-            name, PROMPT, make_resume_params(params, output) if output else params, None, block_hasher=hasher
-        )
-        self.manager.grammar_init(request)
-        restore_output_tokens(request)
-        self.scheduler.add_request(request)
-        assert request.structured_output_request is not None
-        while not request.structured_output_request.is_grammar_ready:
-            time.sleep(0.001)
-        return request
-
-    def step(self, token: int | None = None) -> tuple[SchedulerOutput, Any]:
-        """Schedule a step, and complete it with `token` for each request unless that is None."""
-        scheduled = self.scheduler.schedule()
-        if token is None:
-            return scheduled, None
-        return scheduled, self.scheduler.update_from_output(scheduled, sampled(scheduled, [token]))
-
-    def generate(self, grammar: dict[str, Any], output: Sequence[int], name: str = "generated") -> Request:
-        """Return a request that has generated `output` here, token by token."""
-        request = self.admit(grammar, name=name)
-        for token in output:
-            self.step(token)
-        assert list(request.output_token_ids) == list(output)
-        return request
-
-    def mask(self, request: Request) -> list[int]:
-        """Return the bitmask for a request's next token."""
-        bitmask = self.manager.grammar_bitmask({request.request_id: request}, [request.request_id], {})
-        assert bitmask is not None
-        return [int(word) for word in np.asarray(bitmask)[0]]
-
-    def allows(self, request: Request) -> str:
-        words = self.mask(request)
-        vocabulary = self.manager.tokenizer.get_vocab()
-        return "".join(sorted(token for token, n in vocabulary.items() if words[n // 32] >> (n % 32) & 1))
 
 
 @pytest.fixture(scope="module")

@@ -38,13 +38,11 @@ from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 from tests.contract.rank.engine.pool_world import make_pool_worker, pool_transfer_config
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
+from tests.contract.rank.engine.small_scheduler import BLOCK, MODEL, make_scheduler
 from tests.contract.rank.installed import has, needs
-from tests.support.documents import ROOT
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
-MODEL = ROOT / "elastic_daemon" / "models" / "tiny_moe"
-BLOCK = 16
 PROMPT = list(range(100, 100 + 3 * BLOCK + 1))
 
 
@@ -71,11 +69,6 @@ def add_pool(config: VllmConfig, monkeypatch: pytest.MonkeyPatch, directory: Pat
     monkeypatch.setattr(config, "kv_transfer_config", pool_transfer_config(directory))
     worker, _ = make_pool_worker(config, cache(64, attention(BLOCK)))
     monkeypatch.setattr(kv_transfer_state, "_KV_CONNECTOR_AGENT", worker)
-
-
-def make_scheduler(scheduler_cls: type[ElasticScheduler], config: VllmConfig, blocks: int = 64) -> ElasticScheduler:
-    config.cache_config.num_gpu_blocks = blocks
-    return scheduler_cls(config, cache(blocks, attention(BLOCK)), StructuredOutputManager(config), BLOCK)
 
 
 def request(name: str, **fields: Any) -> Request:

@@ -21,7 +21,7 @@ from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError, identify_checkpoint
-from tests.contract.rank.experts.test_restore import FakeLayer
+from tests.contract.rank.experts.fake_layer import FakeLayer
 from tests.support import fork_server
 
 pytestmark = pytest.mark.contract

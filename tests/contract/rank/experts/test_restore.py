@@ -22,18 +22,12 @@ from elastic_daemon.rank.experts.direct_load import DirectLoader, StagingReader
 from elastic_daemon.rank.experts.host_copies import HostCopyWriter
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 from elastic_daemon.rank.integrity.weights import WeightChecker
+from tests.contract.rank.experts.fake_layer import FakeLayer
 
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("empty_disk")]
 
 EXPERT_MAP = np.array([[4, 1, 2], [3, 0, 5]])
 WAIT_S = 10.0
-
-
-class FakeLayer(torch.nn.Module):
-    """A layer in which every parameter moves with an expert."""
-
-    def get_expert_weights(self) -> list[torch.Tensor]:
-        return [part.view(len(part), -1) for part in self.parameters()]
 
 
 class FakeSlots(ExpertSlots):

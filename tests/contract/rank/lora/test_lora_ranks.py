@@ -13,7 +13,7 @@ from vllm.lora.layers import LoRAMapping
 from elastic_daemon.rank.distributed.tp_groups import TPShard
 from elastic_daemon.rank.lora.token_mapping import SequenceParallelPunicaWrapper, shard_lora_mapping
 from tests.contract.models.families import FAMILIES
-from tests.contract.rank.tensor_parallel.test_tp_ranks import assert_same
+from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, run_for_results
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]

@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.lora import manager
 from elastic_daemon.rank.lora.manager import DenseLoRAModelManager, ElasticWorkerLoRAManager
-from tests.contract.rank.tensor_parallel.test_tp_ranks import assert_same
+from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]

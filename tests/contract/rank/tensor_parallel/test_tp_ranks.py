@@ -24,7 +24,8 @@ from elastic_daemon.vllm_compat.config.tensor_parallel import (
 from elastic_daemon.vllm_compat.versions import V0_35
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.multimodal_prompts import READERS
-from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, RANKS, Outputs, dtype, run_for_results
+from tests.contract.rank.same_outputs import assert_same
+from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, RANKS, dtype, run_for_results
 from tests.support import fork_server
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
@@ -47,14 +48,6 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     directory = str(tmp_path_factory.mktemp("sharded"))
     requested = [f"{name}:{SHARDS}" for name in COMPARED]
     return run_for_results("tests.contract.rank.tensor_parallel.tp_ranks", directory, *requested, REFUSED)
-
-
-def assert_same(output: Outputs, expected: Outputs, within: float = 1e-4) -> None:
-    for tokens, expected_tokens in zip(output, expected, strict=True):
-        assert [token for token, _ in tokens] == [token for token, _ in expected_tokens]
-        assert [logprob for _, logprob in tokens] == pytest.approx(
-            [logprob for _, logprob in expected_tokens], abs=within
-        )
 
 
 def test_all_served_architectures_can_be_compared() -> None:

@@ -13,7 +13,7 @@ from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
 from elastic_daemon.patches import runner_v1
 from elastic_daemon.vllm_compat.resume_request import make_resume_params
-from tests.contract.test_vllm_symbols import calls
+from tests.contract.vllm_symbols.source_calls import calls
 
 
 def test_model_runner_builds_request_states_by_their_global_name() -> None:

@@ -15,8 +15,8 @@ from elastic_daemon.cli.commands.serve_argv import VLLM_HELP_INTRO
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.config.server_flags import validate_server_flags
-from tests.contract.vllm_compat.test_imports import ROOT
 from tests.support import fork_server
+from tests.support.documents import ROOT
 from tests.unit.cli.command_line import run
 
 pytestmark = pytest.mark.contract

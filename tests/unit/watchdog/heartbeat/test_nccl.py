@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.watchdog.heartbeat.test_learning import VICTIM, Group
+from tests.unit.watchdog.heartbeat.learning_group import VICTIM, Group
 from watchdog.bindings import Binding, Bindings
 from watchdog.heartbeat.hang_detector import FailureDetector, Finding, FindingKind
 from watchdog.heartbeat.layout import Granularity, Phase, ProcessState

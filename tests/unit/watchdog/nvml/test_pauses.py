@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from tests.unit.watchdog.policy.test_tracker import WALL, bindings, make_tracker
+from tests.unit.watchdog.policy.trackers import WALL, bindings, make_tracker
 from watchdog.heartbeat.layout import Granularity, PageSnapshot, Phase
 from watchdog.heartbeat.monitor import HeartbeatMonitor
 from watchdog.policy.verdict import Verdict

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.unit.watchdog.policy.test_tracker import OK_READING, TABLE, WALL
+from tests.unit.watchdog.policy.trackers import OK_READING, TABLE, WALL
 from watchdog.bindings import Binding, Bindings
 from watchdog.policy.fitness import (
     EVENT_GAP_TOLERANCE_S,

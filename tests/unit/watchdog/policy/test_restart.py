@@ -10,7 +10,7 @@ import pytest
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.node.watchdog.handler import SupervisorWatchdogHandler, VerdictBody
 from tests.unit.node.watchdog.test_handler import FakeSupervisor, verdict_body
-from tests.unit.watchdog.policy.test_tracker import OK_READING, TABLE
+from tests.unit.watchdog.policy.trackers import OK_READING, TABLE
 from watchdog.bindings import parse_bindings
 from watchdog.policy.fitness import assess_fitness
 from watchdog.policy.state import StateStore

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.unit.watchdog.policy.trackers import OK_READING, TABLE, WALL, bindings, make_tracker
 from watchdog.bindings import Binding, Bindings, parse_bindings
 from watchdog.errors import DaemonError
 from watchdog.policy.evidence import WindowedCounter
@@ -17,23 +18,7 @@ from watchdog.policy.state import StateStore
 from watchdog.policy.tracker import GpuInfo, HealthTracker, Mode, VerdictUpdate
 from watchdog.policy.verdict import RankProgress, Verdict, VerdictPolicy
 
-TABLE = load_signal_table()
-WALL = 1_790_000_000.0
 REBOOT = 2
-OK_READING: dict[str, Any] = {"status": "ok", "recovery": 0, "ecc": 0, "celsius": 40, "reasons": 0}
-
-
-def bindings(*gpus: str, epoch: int = 1, incarnation: int = 10, min_ranks: int = 1, **kwargs: Any) -> Bindings:
-    ranks = tuple(Binding(rank, incarnation + rank, gpu) for rank, gpu in enumerate(gpus))
-    return Bindings(epoch, ranks, min_ranks, **kwargs)
-
-
-def make_tracker(directory: Path, policy: VerdictPolicy | None = None, mode: Mode = Mode.ACT) -> HealthTracker:
-    tracker = HealthTracker(TABLE, policy or VerdictPolicy(), mode, StateStore.load(directory))
-    tracker.set_bindings(bindings("a", "b", "c", "d"))
-    for gpu in "abcd":
-        tracker.gpu_record(gpu).observer.observe(OK_READING, 0.0)
-    return tracker
 
 
 def summarize(updates: list[VerdictUpdate]) -> list[tuple[object, Verdict, bool]]:

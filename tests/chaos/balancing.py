@@ -1,0 +1,8 @@
+"""Flags that make a daemon move experts often."""
+
+from __future__ import annotations
+
+import json
+
+BALANCING = json.dumps({"step_interval": 10, "window_size": 2})
+"""Windows so short that each sees a different load, which keeps experts moving."""

@@ -1,0 +1,57 @@
+"""The metrics that the daemon exports, and a state to render them from."""
+
+from __future__ import annotations
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from elastic_daemon.controller.health_report import HealthView
+from elastic_daemon.telemetry.metrics import Metrics
+
+EXPORTED = {
+    "elastic_autoscale_demand_ranks": ("gauge", ()),
+    "elastic_autoscale_enabled": ("gauge", ()),
+    "elastic_autoscale_gpu_seconds_saved_total": ("counter", ()),
+    "elastic_autoscale_recommended_hosts": ("gauge", ()),
+    "elastic_autoscale_recommended_ranks": ("gauge", ()),
+    "elastic_autoscale_scale_downs_total": ("counter", ()),
+    "elastic_client_gap_seconds": ("histogram", ()),
+    "elastic_control_loop_lag_seconds": ("histogram", ()),
+    "elastic_corruptions_total": ("counter", ("cause", "action")),
+    "elastic_epoch": ("gauge", ()),
+    "elastic_event_streams": ("gauge", ()),
+    "elastic_event_streams_dropped_total": ("counter", ()),
+    "elastic_expert_load_bytes_total": ("counter", ("source",)),
+    "elastic_expert_load_seconds_total": ("counter", ("source",)),
+    "elastic_expert_safety": ("gauge", ()),
+    "elastic_in_flight": ("gauge", ()),
+    "elastic_integrity_check_age_seconds": ("gauge", ()),
+    "elastic_integrity_check_seconds_total": ("counter", ()),
+    "elastic_integrity_checks_total": ("counter", ()),
+    "elastic_integrity_unchecked_ranks": ("gauge", ()),
+    "elastic_integrity_inconclusive_audits_total": ("counter", ()),
+    "elastic_integrity_period_seconds": ("gauge", ()),
+    "elastic_kv_pool_bytes": ("gauge", ()),
+    "elastic_kv_pool_protected_ratio": ("gauge", ()),
+    "elastic_moved_tokens_total": ("counter", ("how",)),
+    "elastic_non_finite_logits_total": ("counter", ("outcome",)),
+    "elastic_ranks": ("gauge", ("state",)),
+    "elastic_ranks_wanted": ("gauge", ()),
+    "elastic_recovery_seconds": ("histogram", ("kind", "phase")),
+    "elastic_requests_lost_total": ("counter", ()),
+    "elastic_requests_refused_total": ("counter", ()),
+    "elastic_requests_preserved_total": ("counter", ("how",)),
+    "elastic_status": ("gauge", ("status",)),
+    "elastic_survivable_losses": ("gauge", ()),
+    "elastic_watchdog_up": ("gauge", ()),
+    "elastic_watchdog_verdicts_total": ("counter", ("signal", "verdict")),
+}
+VIEW = HealthView(None, "m", 4, 0, {}, {}, 0.0)
+
+
+def render_metrics(metrics: Metrics, view: HealthView = VIEW) -> dict[tuple[str, str], float]:
+    """Return the sample values by name and comma-joined label values."""
+    return {
+        (sample.name, ",".join(sample.labels.values())): sample.value
+        for family in text_string_to_metric_families(metrics.render(view))
+        for sample in family.samples
+    }
