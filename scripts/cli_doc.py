@@ -12,7 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from elastic_daemon.cli import make_parser  # noqa: E402
+from elastic_daemon.cli.arguments import make_parser  # noqa: E402
 from elastic_daemon.settings.reference import all_settings  # noqa: E402
 from elastic_daemon.settings.schema import default_runtime_dir  # noqa: E402
 from scripts.generated_page import MAX_LINE_LENGTH, page, paragraph, table, write_or_check  # noqa: E402

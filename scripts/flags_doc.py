@@ -16,7 +16,7 @@ sys.path.insert(0, str(ROOT))
 from bench.chaos.benchmark import make_parser as chaos_parser
 from bench.gpu_drill.benchmark import make_parser as gpu_drill_parser
 from bench.recovery.benchmark import make_parser as bench_parser
-from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.settings.schema import BUNDLED_FLAGS
 from elastic_daemon.settings.vllm_flags import (
     DAEMON_FLAGS,

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from elastic_daemon.errors import ElasticError, explain_import_errors, require_own_watchdog
 
 if TYPE_CHECKING:
-    import argparse
     from collections.abc import Sequence
 
     from elastic_daemon.cli.entrypoint import Bootstrap
@@ -34,12 +33,6 @@ def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> N
     except KeyboardInterrupt:
         sys.exit(130)
     entrypoint.main(argv, begin)
-
-
-def make_parser() -> argparse.ArgumentParser:
-    from elastic_daemon.cli import arguments
-
-    return arguments.make_parser()
 
 
 def _set_up_process() -> None:

@@ -7,7 +7,8 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from elastic_daemon.cli import entrypoint, make_parser
+from elastic_daemon.cli import entrypoint
+from elastic_daemon.cli.arguments import make_parser
 from watchdog.cli import make_parser as watchdog_parser
 
 

@@ -8,34 +8,17 @@ This package never loads that library into the calling process, because vLLM wou
 `native/state.h` defines the state file and the driver's response to each fault.
 """
 
-from watchdog.simulator.library import (
-    BuildError,
-    NoState,
-    NotBuilt,
-    SimulatorError,
-    UnknownGpu,
-    build_libraries,
-    library_dir,
-)
+from watchdog.simulator.library import SimulatorError, build_libraries
 from watchdog.simulator.records import GpuState, Throttle
 from watchdog.simulator.simulator import UNKNOWN_ERROR, Simulator, create, driver_environment
-from watchdog.simulator.state_file import MAX_GPUS, NVLINKS, Feature
 
 __all__ = [
-    "MAX_GPUS",
-    "NVLINKS",
     "UNKNOWN_ERROR",
-    "BuildError",
-    "Feature",
     "GpuState",
-    "NoState",
-    "NotBuilt",
     "Simulator",
     "SimulatorError",
     "Throttle",
-    "UnknownGpu",
     "build_libraries",
     "create",
     "driver_environment",
-    "library_dir",
 ]

@@ -6,7 +6,7 @@ import argparse
 import math
 from dataclasses import dataclass
 
-from elastic_daemon.checkpoint.size import ModelSize
+from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.cli.commands.capacity_plan import GIB, FailureModel, RedundancyOption, option_for_losses
 from elastic_daemon.cli.commands.trace_file import read_trace
 from elastic_daemon.cli.commands.trace_plot import render_plot

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from elastic_daemon.checkpoint.size import ModelSize
+from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.checkpoint.size.tp_sizes import EMPTY_CONFIG, TextConfig, valid_tp_sizes
 from elastic_daemon.cli.arguments import DEFAULT_MTBF_HOURS, DEFAULT_RECOVERY_S, DEFAULT_REPAIR_HOURS
 from elastic_daemon.controller.placement import (

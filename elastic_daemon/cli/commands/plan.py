@@ -13,8 +13,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from elastic_daemon.checkpoint.size import ModelSize, read_model_size
-from elastic_daemon.checkpoint.size.estimate import fetch_model_metadata, load_text_config
+from elastic_daemon.checkpoint.size.estimate import ModelSize, fetch_model_metadata, load_text_config, read_model_size
 from elastic_daemon.checkpoint.size.moe_workspace import DEFAULT_BATCHED_TOKENS, MAX_WORKSPACE_FRACTION, MoeWorkspace
 from elastic_daemon.cli.arguments import DEFAULT_RECOVERY_S
 from elastic_daemon.cli.commands.autoscale_plan import AutoscalePlan, describe_saving, plan_autoscaling

@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from elastic_daemon.checkpoint.size import read_model_size
+from elastic_daemon.checkpoint.size.estimate import read_model_size
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller.placement import PlacementError
 from elastic_daemon.controller.protocol import Identity

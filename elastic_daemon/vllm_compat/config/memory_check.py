@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
-from elastic_daemon.checkpoint.size import ModelSize, read_model_size
-from elastic_daemon.checkpoint.size.estimate import load_text_config
+from elastic_daemon.checkpoint.size.estimate import ModelSize, load_text_config, read_model_size
 from elastic_daemon.checkpoint.size.moe_workspace import MAX_WORKSPACE_FRACTION, MoeWorkspace
 from elastic_daemon.controller.placement import evenly_shared, slots_per_rank
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from elastic_daemon.checkpoint.size import read_model_size
+from elastic_daemon.checkpoint.size.estimate import read_model_size
 from tests.contract.models.families import FAMILIES
 from tests.support import fork_server
 

@@ -27,7 +27,8 @@ from tests.contract.watchdog.fake_daemon import (
     watching_quickly,
 )
 from tests.support.timing import SLACK_S
-from watchdog.simulator import Feature, Simulator, create
+from watchdog.simulator import Simulator, create
+from watchdog.simulator.state_file import Feature
 from watchdog.status import render_status
 
 pytestmark = pytest.mark.contract

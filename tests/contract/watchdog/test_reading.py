@@ -13,7 +13,8 @@ import pytest
 
 from watchdog.policy.evidence import EvidenceLog, GpuObserver
 from watchdog.policy.signals import load_signal_table
-from watchdog.simulator import Feature, Simulator, driver_environment
+from watchdog.simulator import Simulator, driver_environment
+from watchdog.simulator.state_file import Feature
 
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("driver_library")]
 

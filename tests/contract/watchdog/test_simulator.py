@@ -10,14 +10,8 @@ import pynvml
 import pytest
 
 from tests.contract.watchdog.nvml_child import FABRIC, NvmlChild, code_of
-from watchdog.simulator import (
-    NVLINKS,
-    Feature,
-    Simulator,
-    Throttle,
-    create,
-    driver_environment,
-)
+from watchdog.simulator import Simulator, Throttle, create, driver_environment
+from watchdog.simulator.state_file import NVLINKS, Feature
 
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("driver_library")]
 

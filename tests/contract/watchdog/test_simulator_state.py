@@ -20,23 +20,17 @@ import pytest
 
 from tests.contract.watchdog.nvml_child import LISTEN, RELEASE_S, NvmlChild, code_of
 from watchdog.simulator import (
-    MAX_GPUS,
-    NVLINKS,
-    BuildError,
-    NoState,
-    NotBuilt,
     Simulator,
     SimulatorError,
-    UnknownGpu,
     build_libraries,
     create,
     driver_environment,
     library,
-    library_dir,
     state_file,
 )
+from watchdog.simulator.library import BuildError, NoState, NotBuilt, UnknownGpu, library_dir
 from watchdog.simulator.simulator import state_path
-from watchdog.simulator.state_file import GpuRecord
+from watchdog.simulator.state_file import MAX_GPUS, NVLINKS, GpuRecord
 
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("driver_library")]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.drill.options import DrillOptions
 from elastic_daemon.cli.drill.report import StreamResult
 

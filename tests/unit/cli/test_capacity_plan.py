@@ -14,7 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.checkpoint.size import ModelSize, moe_layers, read_model_size
+from elastic_daemon.checkpoint.size.config_fields import moe_layers
+from elastic_daemon.checkpoint.size.estimate import ModelSize, read_model_size
 from elastic_daemon.cli import main
 from elastic_daemon.cli.commands.capacity_plan import (
     GIB,

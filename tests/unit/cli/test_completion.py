@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.arguments import make_parser
 from tests.support.tools import require
 from watchdog.cli import make_parser as watchdog_parser
 from watchdog.system.completion import SHELLS, generate_completion

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, parse_serve_argv
 from tests.unit.cli.command_line import run
 

@@ -17,7 +17,8 @@ from unittest.mock import Mock
 import pytest
 from rich.console import Console
 
-from elastic_daemon.cli import client, make_parser
+from elastic_daemon.cli import client
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.commands import status as status_command
 from elastic_daemon.cli.commands.status import follow_events, format_event, render_status

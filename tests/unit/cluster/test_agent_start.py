@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from structlog.testing import capture_logs
 
-from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.commands import agent as agent_command
 from elastic_daemon.cli.commands.agent import run_agent
 from elastic_daemon.cluster import agent

@@ -29,7 +29,7 @@ from bench.soak import make_parser as soak_parser
 from bench.steady.benchmark import make_parser as steady_parser
 from bench.survivor import make_parser as survivor_parser
 from elastic_daemon.api.paths import CONTROL_PATHS
-from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.commands.operate import OPERATION_COMMANDS
 from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status

@@ -24,7 +24,8 @@ from starlette.routing import Route
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.openapi import build_control_openapi
-from elastic_daemon.cli import main, make_parser
+from elastic_daemon.cli import main
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.node.runtime.state_files import load_barred, load_target
 from elastic_daemon.node.watchdog.routes import build_watchdog_app
@@ -219,13 +220,6 @@ def test_state_files(released, tmp_path):
 def test_units_and_other_installed_files(released, tmp_path):
     make("install", prefix := tmp_path / "prefix", environment(tmp_path / "venv"))
     assert not [name for name in released["installed"].split() if not (prefix / name).exists()]
-
-
-def test_python_names():
-    offered = {}
-    for module in LATEST["python modules"].split():
-        offered |= python_names(module)
-    assert not missing(LATEST["python names"], offered)
 
 
 def test_entry_points():

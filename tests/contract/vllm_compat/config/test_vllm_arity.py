@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.commands import serve_multinode
 from elastic_daemon.cli.commands.serve_argv import SHORT_FLAGS, daemon_flags, parse_serve_argv
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag, preparse_flags

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.checkpoint.size import read_model_size
+from elastic_daemon.checkpoint.size.estimate import read_model_size
 from elastic_daemon.checkpoint.size.weight_bytes import non_expert_params
 from tests.contract.models.published_models import DEEPSEEK_V3, MODELS, PublishedModel
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from elastic_daemon.checkpoint.size import ModelSize
+from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.checkpoint.size.tp_sizes import valid_tp_sizes
 from elastic_daemon.cli.commands.capacity_plan import estimate_restart
 
