@@ -40,7 +40,6 @@ from elastic_daemon.settings.schema import (
     Settings,
 )
 from elastic_daemon.settings.tls import TlsError
-from elastic_daemon.settings.toml_file import from_toml
 from elastic_daemon.settings.vllm_flags import extract_security_flags
 from watchdog.system.text_files import expand_user_path, read_text
 
@@ -162,6 +161,8 @@ class SettingsSources:
 
     def _file_layer(self, path: Path) -> dict[str, SourcedValue]:
         """Parse the file as TOML whatever its name, and fall back to YAML if it has that suffix."""
+        from elastic_daemon.settings.toml_file import from_toml  # tomlkit is slow to import
+
         try:
             text = read_text(path)
         except OSError as error:

@@ -2,30 +2,21 @@
 
 from __future__ import annotations
 
-import re
-import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from datetime import date, time
 from typing import Any
+
+import tomlkit
+from tomlkit.container import Container
+from tomlkit.exceptions import TOMLKitError
+from tomlkit.items import AbstractTable, AoT, Item
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.resolve import VLLM_TABLE, FileLayer, SourcedValue, normalize_key, to_flag, typo_hint
 from elastic_daemon.settings.values import Scalar, Tree
 from watchdog.system.text_files import TextFileError, parse_toml
 
-_LINE_STRING = r""" "(?:[^"\\\n]|\\.)*" | '[^'\n]*' """
-_KEY_PART = rf"(?: [\w-]+ | {_LINE_STRING} )"
-_TOKEN = re.compile(
-    rf"""
-    \#.*
-    | "{{3}} (?:[^\\]|\\[\s\S])*? "{{3,5}} | '{{3}} [\s\S]*? '{{3,5}}
-    | {_KEY_PART} (?: [ \t]*\.[ \t]* {_KEY_PART} )* [ \t]*=
-    | {_LINE_STRING}
-    | (?P<unquoted> [\w+.:-]+ (?: [ ]\d\d:[\w+.:-]+ )? )
-    """,
-    re.VERBOSE,
-)
-"""Matches a comment, a multi-line string, a key, a string or an unquoted value of a valid statement."""
+KeyPath = tuple[str, ...]
 
 
 def from_toml(text: str, path: str, known: Collection[str]) -> dict[str, SourcedValue]:
@@ -34,10 +25,11 @@ def from_toml(text: str, path: str, known: Collection[str]) -> dict[str, Sourced
     Keys are case-insensitive and may use dashes or underscores.
     """
     try:
-        content = parse_toml(text)
-    except TextFileError as error:  # its message has the line and column
+        content = parse_toml(text)  # first, because tomlkit's errors may quote a secret or lack the line
+        written: Any = tomlkit.parse(text)
+    except (TextFileError, TOMLKitError) as error:
         raise ConfigError(f"{path}: {error}") from error
-    lines, written = toml_key_lines(text), _parse_as_written(text)
+    lines = _find_key_lines(written)
     layer = FileLayer(known)
     for parts, value in _entries(content, path, lines):
         *table, key = parts
@@ -59,9 +51,7 @@ def from_toml(text: str, path: str, known: Collection[str]) -> dict[str, Sourced
     return layer.entries
 
 
-def _entries(
-    content: Mapping[str, Any], path: str, lines: Mapping[tuple[str, ...], int]
-) -> Iterator[tuple[tuple[str, ...], Any]]:
+def _entries(content: Mapping[str, Any], path: str, lines: Mapping[KeyPath, int]) -> Iterator[tuple[KeyPath, Any]]:
     for key, value in content.items():
         if key.lower() != VLLM_TABLE:
             yield (key,), value
@@ -76,47 +66,32 @@ def _to_tree(value: Any, written: Any) -> Tree:
         return {key: _to_tree(item, written[key]) for key, item in value.items()}
     if isinstance(value, list):
         return [_to_tree(*pair) for pair in zip(value, written, strict=True)]
-    return Scalar(written, written if isinstance(value, date | time) else value)
+    text = value if isinstance(value, str) else tomlkit.item(written).as_string()
+    return Scalar(text, text if isinstance(value, date | time) else value)
 
 
-def _parse_as_written(text: str) -> dict[str, Any]:
-    """Parse valid TOML with all values as strings. tomllib has no access to the text of an integer or a date."""
+def _find_key_lines(document: tomlkit.TOMLDocument) -> dict[KeyPath, int]:
+    """Return the first line of each top-level and second-level key.
 
-    def quote(token: re.Match[str]) -> str:
-        return f'"{token[0]}"' if token["unquoted"] else token[0]
-
-    statements = (statement for _, statement, _ in _statements(text))
-    return tomllib.loads("".join(part if _is_header(part) else _TOKEN.sub(quote, part) for part in statements))
-
-
-def toml_key_lines(text: str) -> dict[tuple[str, ...], int]:
-    """Return the first line (from 1) of each top-level and second-level key in the valid TOML `text`."""
-    lines: dict[tuple[str, ...], int] = {}
-    for number, _, content in _statements(text):
-        for key, value in content.items():
-            lines.setdefault((key,), number)
-            table = value[-1] if isinstance(value, list) and value else value
-            for subkey in table if isinstance(table, dict) else ():
-                lines.setdefault((key, subkey), number)
+    tomlkit keeps no positions, but reproduces the text. So this adds a mark to the indentation of each item, and
+    finds the marks in the output. They are enclosed in NUL, which TOML forbids.
+    """
+    items = list(_walk(document))
+    for index, (_, item) in enumerate(items):
+        item.trivia.indent += f"\0{index}\0"
+    lines: dict[KeyPath, int] = {}
+    for number, line in enumerate(document.as_string().split("\n"), 1):
+        for mark in line.split("\0")[1::2]:
+            keys, _ = items[int(mark)]
+            lines.setdefault(keys[:1], number)
+            lines.setdefault(keys[:2], number)
     return lines
 
 
-def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
-    """Yield the first line, the text and the content of each statement in the valid TOML `text`."""
-    header, pending, start = "", "", 1
-    for number, line in enumerate(text.split("\n"), 1):
-        if not pending:
-            start = number
-        pending += line + "\n"
-        try:
-            content = tomllib.loads(pending if _is_header(pending) else header + pending)
-        except ValueError:  # an incomplete statement, such as part of a multi-line string
-            continue
-        if _is_header(pending):
-            header = pending
-        yield start, pending, content
-        pending = ""
-
-
-def _is_header(statement: str) -> bool:
-    return statement.lstrip().startswith("[")
+def _walk(container: Container, parents: KeyPath = ()) -> Iterator[tuple[KeyPath, Item]]:
+    for key, value in container.body:
+        if key is not None:  # not a comment or whitespace
+            for item in value.body if isinstance(value, AoT) else (value,):
+                yield (*parents, key.key), item
+                if isinstance(item, AbstractTable):
+                    yield from _walk(item.value, (*parents, key.key))

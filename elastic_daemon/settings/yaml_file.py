@@ -1,15 +1,14 @@
 """Parses the YAML file of `vllm serve --config`, in which the daemon's settings and vLLM's flags are mixed.
 
-PyYAML only supplies the structure. It implements YAML 1.1, which reads `0123` as octal and `12:30` as 750, and it
-silently drops a repeated key.
+PyYAML implements YAML 1.1, which reads `0123` as octal and `12:30` as 750, so the loader keeps the text of each value.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterator
-from typing import Any
+from collections.abc import Callable, Collection
+from typing import Any, ClassVar
 
 import yaml
 
@@ -18,17 +17,10 @@ from elastic_daemon.settings.resolve import VLLM_TABLE, FileLayer, SourcedValue,
 from elastic_daemon.settings.values import TYPOGRAPHIC_QUOTES, TYPOGRAPHIC_QUOTES_HINT, Scalar, Tree, parse_number
 from elastic_daemon.settings.vllm_flag_names import TEXT_FLAGS, find_flag
 
-YAML_NAME_IN_ERROR = re.compile(r"\b(alias|tag|handle) ['\"].*")
-"""Matches a name that a YAML error quotes. It may be a secret key that happens to start with `*` or `!`."""
+YAML_NAME_IN_ERROR = re.compile(r"\b(alias|anchor|tag|handle) ['\"].*")
+"""Matches a name that a YAML error quotes. It may be a secret key that happens to start with `*`, `&` or `!`."""
 
-QUOTES_HINT = "put quotes around a value that begins with * or !"
-
-SYNTAX_HINTS = {
-    r"```": "remove the Markdown code fence",
-    r" *\t": "indent with spaces, not tabs",
-    r" *([\w.-]+:|-)?[\u00a0\u202f]": "replace the no-break space with a plain space",
-    r"[\w.-]+(:\S| *=)": "YAML uses `name: value`, with a space",
-}
+QUOTES_HINT = "put quotes around a value that begins with *, & or !"
 
 STANDARD_TAG = "tag:yaml.org,2002:"
 JSON_EXPONENT = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?[eE][-+]?\d+")
@@ -40,6 +32,31 @@ IRREGULAR_DIGIT_GROUP = re.compile(r"\d{4}_|_(?!\d{3}(?!\d))")
 class _NodeError(yaml.MarkedYAMLError):
     def __init__(self, node: yaml.Node, problem: str) -> None:
         super().__init__(problem=problem, problem_mark=node.start_mark)
+
+
+class _Loader(yaml.SafeLoader):
+    """Loads a `Tree`. Like `yaml.BaseLoader` it has no typed constructors, but it resolves tags and merges `<<`."""
+
+    yaml_constructors: ClassVar[dict[str, Any]] = {}
+
+    def compose_mapping_node(self, anchor: str | None) -> yaml.MappingNode:
+        mapping = super().compose_mapping_node(anchor)
+        _check_keys(mapping)
+        return mapping
+
+    def construct_object(self, node: yaml.Node, deep: bool = False) -> Tree:
+        if not node.tag.startswith(STANDARD_TAG) or "python" in node.tag:
+            raise _NodeError(node, f"found an unknown tag: {QUOTES_HINT}")
+        return super().construct_object(node, deep)
+
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[str, Tree]:
+        self.flatten_mapping(node)
+        return {self.construct_scalar(key).text: self.construct_object(value) for key, value in node.value}
+
+    def construct_scalar(self, node: yaml.ScalarNode) -> Scalar:
+        if node.style is None and node.value.startswith(TYPOGRAPHIC_QUOTES):
+            raise _NodeError(node, TYPOGRAPHIC_QUOTES_HINT)
+        return _to_scalar(node)
 
 
 def from_yaml(text: str, path: str, known: Collection[str]) -> dict[str, SourcedValue]:
@@ -84,64 +101,38 @@ def _check_null(name: str, text: str, label: str) -> tuple[str, ...]:
 def _parse(text: str, path: str) -> list[tuple[str, int, Tree]]:
     """Return the name, line and value of each top-level entry. Raises ConfigError."""
     try:
-        root = yaml.compose(text, yaml.SafeLoader)
+        loader = _Loader(text)
+        root = loader.get_single_node()
         if root is None or root.tag == f"{STANDARD_TAG}null":
             return []
         if not isinstance(root, yaml.MappingNode):
             raise _NodeError(root, "expected a mapping of flag names to values, such as `max-model-len: 8192`")
-        return [(key.value, key.start_mark.line + 1, _to_tree(node)) for key, node in _items(root, normalize_key)]
+        _check_keys(root, normalize_key)
+        values = loader.construct_document(root)
+        keys = {normalize_key(key.value): key for key, _ in root.value}  # merged keys come first, and are overridden
+        return [(key.value, key.start_mark.line + 1, values[key.value]) for key in keys.values()]
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise ConfigError(f"{path}:{line}: remove the control character U+{error.character:04X}") from None
     except yaml.MarkedYAMLError as error:  # the full message quotes the line, which may contain a key
-        line, problem = _explain_error(error, text)
+        line, problem = error.problem_mark.line + 1, error.problem
+        if error.context_mark is not None and (start := error.context_mark.line + 1) != line:
+            problem += f" ({error.context} from line {start})"
+        problem = YAML_NAME_IN_ERROR.sub(rf"\1: {QUOTES_HINT}", problem)
         raise ConfigError(f"{path}:{line}: {problem}") from None
     except RecursionError:
-        raise ConfigError(f"{path}: an alias refers to itself, or the values are nested too deeply") from None
+        raise ConfigError(f"{path}: the values are nested too deeply") from None
 
 
-def _explain_error(error: yaml.MarkedYAMLError, text: str) -> tuple[int, str]:
-    """Return the line and the cause. The parser may notice a mistake only in the next line."""
-    last = error.problem_mark.line + 1
-    for number, line in enumerate(text.split("\n")[:last], 1):
-        for pattern, hint in SYNTAX_HINTS.items():
-            if number >= last - 1 and re.match(pattern, line):
-                return number, hint
-    return last, YAML_NAME_IN_ERROR.sub(rf"\1: {QUOTES_HINT}", error.problem or "invalid YAML")
-
-
-def _items(mapping: yaml.Node, identify: Callable[[str], str] = str) -> Iterator[tuple[yaml.Node, yaml.Node]]:
-    """Yield the key and value nodes. `identify` maps all spellings of a key to one. A key may override a merged one."""
-    if not isinstance(mapping, yaml.MappingNode):
-        raise _NodeError(mapping, "expected a mapping to merge")
+def _check_keys(mapping: yaml.MappingNode, identify: Callable[[str], str] = str) -> None:
+    """Reject a repeated key, which PyYAML would silently drop. `identify` maps all spellings of a key to one."""
     lines: dict[str, int] = {}
-    merged: list[yaml.Node] = []
-    for key, node in mapping.value:
-        if key.tag == f"{STANDARD_TAG}merge":
-            merged += node.value if isinstance(node, yaml.SequenceNode) else [node]
-            continue
-        if not isinstance(_to_tree(key), Scalar):
+    for key, _ in mapping.value:
+        if not isinstance(key, yaml.ScalarNode):
             raise _NodeError(key, "expected a name; put quotes around text that begins with a bracket")
-        if (name := identify(key.value)) in lines:
+        if (name := identify(key.value)) in lines and key.tag != f"{STANDARD_TAG}merge":
             raise _NodeError(key, f"{key.value}: given twice, first in line {lines[name]}")
         lines[name] = key.start_mark.line + 1
-        yield key, node
-    for key, node in (item for source in merged for item in _items(source, identify)):
-        if identify(key.value) not in lines:
-            lines[identify(key.value)] = key.start_mark.line + 1
-            yield key, node
-
-
-def _to_tree(node: yaml.Node) -> Tree:
-    if not node.tag.startswith(STANDARD_TAG) or "python" in node.tag:
-        raise _NodeError(node, f"found an unknown tag: {QUOTES_HINT}")
-    if isinstance(node, yaml.MappingNode):
-        return {key.value: _to_tree(value) for key, value in _items(node)}
-    if isinstance(node, yaml.SequenceNode):
-        return [_to_tree(item) for item in node.value]
-    if node.style is None and node.value.startswith(TYPOGRAPHIC_QUOTES):
-        raise _NodeError(node, TYPOGRAPHIC_QUOTES_HINT)
-    return _to_scalar(node)
 
 
 def _to_scalar(node: yaml.ScalarNode) -> Scalar:

@@ -116,7 +116,7 @@ def load_text_config(directory: Path, overrides: Mapping[str, Any] | None = None
 def _read_json_object(path: Path) -> dict[str, Any] | None:
     """Return a file's JSON object, or None if the file does not exist. Raises ConfigError."""
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
+        content = json.loads(path.read_bytes())
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:

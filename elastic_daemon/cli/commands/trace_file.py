@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from elastic_daemon.errors import ConfigError
-from watchdog.system.text_files import TextFileError, decode_text
+from watchdog.system.text_files import TextFileError, read_text
 
 REQUIRED_COLUMNS: Final = ("minute", "prompt_tokens", "output_tokens")
 COLUMNS: Final = (*REQUIRED_COLUMNS, "requests")
@@ -28,27 +28,25 @@ NUMBER_FORMATS: Final = {
 }
 """By decimal separator. The other separator, an apostrophe or a space can group the digits."""
 
+CODE_PAGE_NO_BREAK_SPACE: Final = "\udca0"
+"""The escaped byte 0xA0, with which spreadsheets group digits in many locales."""
+
 Row = tuple[int, dict[str, str]]  # line, cells by column
 
 
 def read_trace(path: Path) -> list[float]:
     """Return the work of each minute, in prompt tokens. Raises ConfigError, with the line if there is one."""
     try:
-        content = path.read_bytes()
+        # Only numbers and column names count, so the other cells may be in any code page.
+        return parse_trace(read_text(path, errors="surrogateescape").replace(CODE_PAGE_NO_BREAK_SPACE, " "))
     except OSError as error:
         raise ConfigError(f"--trace {path}: {error.strerror}") from error
-    try:
-        return parse_trace(content)
     except TextFileError as error:
         raise ConfigError(f"--trace {path}: line {error.line}: {error}") from error
 
 
-def parse_trace(content: bytes) -> list[float]:
+def parse_trace(text: str) -> list[float]:
     """Return the work of each minute. Raises TextFileError."""
-    try:
-        text = decode_text(content)
-    except TextFileError:
-        text = content.decode("latin-1")  # the columns that count are ASCII in any legacy encoding
     rows = _read_rows(text)
     decimals = _decimal_separators(rows)
     work: list[float] = []
@@ -67,7 +65,7 @@ def parse_trace(content: bytes) -> list[float]:
 
 
 def _read_rows(text: str) -> list[Row]:
-    lines = io.StringIO(text, newline=None).readlines()
+    lines = io.StringIO(text).readlines()
     header_line, delimiter, header = _find_header(lines)
     named = max(index for index, name in enumerate(header) if name) + 1
     positions = {column: header.index(column) for column in COLUMNS if column in header}

@@ -139,10 +139,12 @@ def test_plan_refuses_and_names_the_flag(flags: str, capsys: pytest.CaptureFixtu
         f'{HEADER}"0","1","1,234,567","1,000"\n1.0,0,0,12.0\n'.encode(),
         f"{HEADER}0,1,1.234567E+06,1 000\n1,0,0,12\n".encode(),
         "sep=;\nMärz\nOutput Tokens;Note;MINUTE;prompt-tokens\n1.000;a, b;0;1.234.567\n12,0;;1;0\n".encode("cp1252"),
+        "minute;durée;prompt_tokens;output_tokens\r0;1;1\xa0234\xa0567;1\xa0000\r1;1;0;12\r".encode("cp1252"),
     ],
 )
-def test_spreadsheet_formats_give_the_same_work(content: bytes) -> None:
-    assert parse_trace(content) == [1_238_567, 48]
+def test_spreadsheet_formats_give_the_same_work(content: bytes, tmp_path: Path) -> None:
+    (file := tmp_path / "load.csv").write_bytes(content)
+    assert read_trace(file) == [1_238_567, 48]
 
 
 @pytest.mark.parametrize(
@@ -155,7 +157,7 @@ def test_spreadsheet_formats_give_the_same_work(content: bytes) -> None:
 )
 def test_an_ambiguous_or_invalid_row_is_refused_with_its_line(row: str) -> None:
     with pytest.raises(TextFileError) as error:
-        parse_trace(f"{HEADER}0,1,5,5\n\n{row}\n".encode())
+        parse_trace(f"{HEADER}0,1,5,5\n\n{row}\n")
     assert error.value.line == 4
 
 
@@ -173,5 +175,5 @@ def test_an_ambiguous_or_invalid_row_is_refused_with_its_line(row: str) -> None:
 )
 def test_an_invalid_file_is_refused_with_a_line(text: str, line: int) -> None:
     with pytest.raises(TextFileError) as error:
-        parse_trace(text.encode())
+        parse_trace(text)
     assert error.value.line == line

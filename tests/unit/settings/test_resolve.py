@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import string
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +33,7 @@ from elastic_daemon.settings.resolve import (
 )
 from elastic_daemon.settings.schema import BUNDLED_FLAGS, Settings
 from elastic_daemon.settings.sources import SettingsSources
-from elastic_daemon.settings.toml_file import from_toml, toml_key_lines
+from elastic_daemon.settings.toml_file import from_toml
 from tests.support.certificates import write_self_signed
 from tests.unit.cli.command_line import run
 
@@ -109,18 +108,24 @@ eplb_config = { a = 1,  b = 2 }
 '''
 
 
-def test_toml_key_lines() -> None:
-    lines = {".".join(key): line for key, line in toml_key_lines(TEXT).items()}
-    assert lines == {
+def toml_lines(text: str) -> dict[str, int]:
+    return {name: int(entry.origin.partition(":")[2]) for name, entry in from_toml(text, "c.toml", KNOWN).items()}
+
+
+def test_toml_values_have_the_line_of_their_key() -> None:
+    assert toml_lines(TEXT) == {
         "port": 2,
         "watchdog_flags": 4,
         "model": 8,
-        "max-ranks": 12,
-        "vllm": 14,
+        "max_ranks": 12,
         "vllm.max_model_len": 15,
-        "vllm.hf-token": 16,
+        "vllm.hf_token": 16,
         "vllm.eplb_config": 18,
     }
+    dotted = "vllm.seed = 1\nport = 1\nvllm.eplb_config.a = true\nvllm.eplb_config.b = 1"
+    assert toml_lines(dotted) == {"vllm.seed": 1, "port": 2, "vllm.eplb_config": 3}
+    tables = "[vllm.hf_overrides.a]\n[[vllm.lora_modules]]\nname = 'a'\n[vllm]\nseed = 1\n[vllm.hf_overrides.b]"
+    assert toml_lines(tables) == {"vllm.hf_overrides": 1, "vllm.lora_modules": 2, "vllm.seed": 5}
 
 
 KEYS = st.text(string.ascii_lowercase + "_-", min_size=1, max_size=8)
@@ -131,22 +136,16 @@ VALUES: st.SearchStrategy[Any] = st.recursive(
 )
 
 
-@given(st.dictionaries(KEYS, VALUES, max_size=5), st.dictionaries(KEYS, VALUES, max_size=5), st.data())
+@given(st.dictionaries(NAMES, VALUES), st.dictionaries(st.sampled_from(["x1", "x2", "x3"]), VALUES), st.data())
 def test_each_key_is_found_on_its_line(plain: dict[str, Any], table: dict[str, Any], data: st.DataObject) -> None:
-    plain.pop("vllm", None)
     rows, expected = [], {}
-    for header, entries in (((), plain), (("vllm",), table)):
-        if header:
-            rows.append("[vllm]")
-            expected[header] = len(rows)
+    for header, prefix, entries in (("", "", plain), ("[vllm]", "vllm.", table)):
+        rows.append(header)
         for key, value in entries.items():
             rows += data.draw(st.lists(st.sampled_from(["", "# port = 1", "   "]), max_size=2))
             rows.append(f"{key} = {toml_value(value)}")
-            expected[(*header, key)] = len(rows)
-    text = "\n".join(rows)
-    assert tomllib.loads(text) == {**plain, "vllm": table}
-    result = toml_key_lines(text)
-    assert {key: result[key] for key in expected} == expected
+            expected[prefix + key] = len(rows)
+    assert toml_lines("\n".join(rows)) == expected
 
 
 def toml_error(text: str, **environ: str) -> str:
@@ -270,21 +269,29 @@ def test_vllm_yaml_file_is_accepted(tmp_path):
 @pytest.mark.parametrize(
     ("text", "pattern"),
     [
-        ("port: 1\napi-key: 'abc\n", r"v.yaml:3: found unexpected end of stream$"),
+        ("port: 1\napi-key: 's3cret\n", "v.yaml:3: .* line 2"),
         ("- port\n", "v.yaml:1: expected a mapping"),
         ("port: 1\napi-key:\n", "v.yaml:2: api-key: .*empty.*unprotected"),
         ("port: many\n", "v.yaml:1: port: "),
         ("port: !!bool x\n", "v.yaml:1: expected true or false"),
-        ("api-key: *s3cret\n", r"v.yaml:1: found undefined alias: put quotes around a value that begins with . or !$"),
-        ("api-key: !s3cret\n", r"v.yaml:1: [a-z ]* tag: put quotes around a value that begins with . or !$"),
-        ("api-key: !s3!cret\n", r"v.yaml:1: [a-z ]* handle: put quotes around a value that begins with . or !$"),
+        ("api-key: *s3cret\n", "v.yaml:1: .*quotes"),
+        ("api-key: !s3cret\n", "v.yaml:1: .*quotes"),
+        ("api-key: !s3!cret\n", "v.yaml:1: .*quotes"),
+        ("api-key: &s3cret\nadmin-key: &s3cret\n", "v.yaml:2: .*quotes"),
         ("vllm:\n  hf-token: s3cret\n", "v.yaml:1: vllm: .*top level"),
     ],
 )
 def test_yaml_errors_have_a_location(tmp_path, text, pattern):
     (file := tmp_path / "v.yaml").write_text(text)
-    with pytest.raises(ConfigError, match=pattern):
+    with pytest.raises(ConfigError, match=pattern) as error:
         SettingsSources({"config": file}, {}).load()
+    assert "s3cret" not in str(error.value)
+
+
+@pytest.mark.parametrize("line", ["api_key s3cret", "api_key = s3cret", "api_key: s3cret=", "port = 2"])
+def test_toml_syntax_error_has_the_line_and_no_secret(line: str) -> None:
+    message = toml_error(f"port = 1\n{line}\n")
+    assert "line 2" in message and "s3cret" not in message
 
 
 def test_yaml_settings_are_read_literally(tmp_path):

@@ -146,7 +146,7 @@ def test_refuses_with_line_and_reason(tmp_path: Path, text: str, line: int, reas
 def test_missing_and_binary_files(tmp_path: Path) -> None:
     with pytest.raises(SignalTableError, match="No such file"):
         load_signal_table(tmp_path / "none.toml")
-    (tmp_path / "binary.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "binary.toml").write_bytes(b"\x89PNG")
     with pytest.raises(SignalTableError, match="not UTF-8"):
         load_signal_table(tmp_path / "binary.toml")
 

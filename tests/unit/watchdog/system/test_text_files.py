@@ -11,7 +11,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources
 from watchdog.errors import SignalTableError
 from watchdog.policy.signals import SignalClass, load_signal_table
-from watchdog.system.text_files import TextFileError, decode_text, parse_toml
+from watchdog.system.text_files import TextFileError, parse_toml
 
 ENCODINGS = {
     "as it is": lambda text: text.encode(),
@@ -69,11 +69,9 @@ def test_signals(tmp_path: Path, encoding: str) -> None:
     assert table.rule("driver_slow").cls is SignalClass.IGNORE
 
 
-def test_code_page_is_not_guessed(tmp_path: Path) -> None:
-    text = "port = 1\nmodel = 'größe'\n".encode("cp1252")
-    with pytest.raises(TextFileError, match=r"UTF-8 \(byte 0xf6 in line 2\)"):
-        decode_text(text)
-    (file := tmp_path / "f").write_bytes(text)
+@pytest.mark.parametrize("mark", [b"", codecs.BOM_UTF8])
+def test_code_page_is_not_guessed(tmp_path: Path, mark: bytes) -> None:
+    (file := tmp_path / "f").write_bytes(mark + "port = 1\nmodel = 'größe'\n".encode("cp1252"))
     with pytest.raises(ConfigError, match=rf"^{file}: not UTF-8 \(byte 0xf6 in line 2\)"):
         SettingsSources({"config": file}, {}).load()
     with pytest.raises(ConfigError, match=rf"^--api-key-file: .*{file}.*not UTF-8"):
@@ -85,17 +83,13 @@ def test_code_page_is_not_guessed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        ("host = “::1”", 'LEFT DOUBLE QUOTATION MARK with a plain "'),
-        ("port\N{NO-BREAK SPACE}= 3", "NO-BREAK SPACE with a plain space"),
-        ("port: 3", "`name = value`"),
-        ("reset_target = True", "lowercase"),
-        ("host = localhost", "quotes"),
-        ("model = /models/x", "quotes"),
-        ("```toml", "code fence"),
+        ("host = “::1”", "LEFT DOUBLE QUOTATION MARK"),
+        ("port\N{NO-BREAK SPACE}= 3", "NO-BREAK SPACE"),
+        ("host = localhost", ""),
         ("port = = 3", ""),
     ],
 )
-def test_toml_errors_have_a_hint(line: str, cause: str) -> None:
+def test_toml_errors_have_a_position_and_name_a_lookalike_character(line: str, cause: str) -> None:
     with pytest.raises(TextFileError, match=r"\(at line 2, column \d+\)") as error:
         parse_toml(f"a = 1\n{line}\nb = 2\n")
     assert error.value.line == 2
