@@ -20,6 +20,7 @@ from elastic_daemon.node.processes.startup import set_process_title
 from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
+from elastic_daemon.settings.schema import Settings
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.master_messages import (
     FROM_MASTER,
@@ -32,13 +33,13 @@ from watchdog.system.linux import die_with_parent, pidfd_open
 from watchdog.system.sd_notify import NotifyConfig
 
 
-def take_over(handoff: HandoffState, *_: object) -> SupervisorResources:
+def take_over(handoff: HandoffState, settings: Settings, *_: object) -> SupervisorResources:
     """Report readiness to the master process and wait until the old supervisor has exited. Raises StartError."""
-    from elastic_daemon.head.supervisor.fingerprint import protocol_fingerprint
+    from elastic_daemon.head.supervisor.fingerprint import find_incompatibility
 
     link = socket.socket(fileno=handoff.link_fd)
-    if handoff.fingerprint != protocol_fingerprint():
-        reason = f"version {__version__} uses a different protocol than the running ranks: restart the daemon"
+    if (problem := find_incompatibility(handoff, settings)) is not None:
+        reason = f"version {__version__} {problem}: restart the daemon"
         link.send(encode(UpgradeRejected(reason)))
         raise StartError(reason)
     runtime = InheritedRuntimeDir(

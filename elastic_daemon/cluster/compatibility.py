@@ -25,7 +25,7 @@ MUST_MATCH: Final = ("protocol", "rank_code", "vllm", "torch", "nccl")
 def node_protocol() -> str:
     """Return the fingerprint of everything that crosses between nodes."""
     types = FromRank, ToRank, FromAgent, ToAgent, OpenConnection
-    return fingerprint(types, (layout.VERSION,))[:16]
+    return fingerprint(types, (), (layout.VERSION,))[:16]
 
 
 def describe() -> dict[str, str]:

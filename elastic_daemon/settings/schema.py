@@ -620,6 +620,10 @@ class Settings(BaseModel):
             return ("--model", str(BUNDLED_MODEL), *defaults_kept, *flags)
         return ("--model", str(self.model), *flags)
 
+    @property
+    def consumed_flags(self) -> frozenset[str]:
+        return self._consumed_flags
+
     def with_consumed_flags(self, flags: frozenset[str]) -> Settings:
         """Return a copy that withholds `flags` from vLLM. They stay in their fields, so a reload detects changes."""
         settings = self.model_copy()

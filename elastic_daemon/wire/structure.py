@@ -1,7 +1,7 @@
 """Describes the serialized structure of messages: wire tags, field names and types, and enum values.
 
-Messages carry no version, so two versions are compared by this structure. Module paths and class names do not count, so
-code can move without forcing a restart.
+Messages carry no version, so two versions are compared by this structure. Module paths do not count, nor do class names
+other than tags, so code can move without forcing a restart.
 """
 
 from __future__ import annotations
@@ -13,14 +13,17 @@ from enum import Enum
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from pydantic import BaseModel
-
 from elastic_daemon.wire.codec import wire_tag
 
 
-def fingerprint(types: Iterable[Any], constants: Iterable[int]) -> str:
-    structure = [*map(describe_type, types), *map(str, constants)]
+def fingerprint(messages: Iterable[Any], untagged: Iterable[Any], constants: Iterable[int]) -> str:
+    structure = [*map(describe_messages, messages), *map(describe_type, untagged), *map(str, constants)]
     return hashlib.sha256("\n".join(structure).encode()).hexdigest()
+
+
+def describe_messages(union: Any) -> str:
+    """Return the tags and structures of one direction's messages, given as a union of classes or as a single class."""
+    return "|".join(sorted(wire_tag(type_) + describe_type(type_) for type_ in get_args(union) or (union,)))
 
 
 def describe_type(type_: Any) -> str:
@@ -35,21 +38,15 @@ def describe_type(type_: Any) -> str:
         return repr(type_)
     if issubclass(type_, Enum):
         return "|".join(sorted(repr(member.value) for member in type_))
-    if (names := _field_names(type_)) is None:
-        return type_.__name__
-    hints = get_type_hints(type_)
-    described = ",".join(f"{name}:{describe_type(hints[name])}" for name in names)
-    return f"{wire_tag(type_)}({described})"
-
-
-def _field_names(type_: type) -> tuple[str, ...] | None:
-    """Return None for a type of Python or a library."""
     if is_dataclass(type_):
-        return tuple(field.name for field in fields(type_))
-    if issubclass(type_, BaseModel):
-        return (*type_.model_fields, *type_.__private_attributes__)
-    if names := getattr(type_, "_fields", ()):  # a named tuple
-        return tuple(names)
+        return f"{{{_describe_fields(type_, (field.name for field in fields(type_)))}}}"
+    if names := getattr(type_, "_fields", ()):  # a named tuple, which is encoded as an array
+        return f"({_describe_fields(type_, names)})"
     if type_.__module__.startswith(("elastic_daemon.", "watchdog.")):
         raise TypeError(f"{type_.__qualname__} declares no fields, so its structure cannot be compared")
-    return None
+    return type_.__name__
+
+
+def _describe_fields(type_: type, names: Iterable[str]) -> str:
+    hints = get_type_hints(type_)
+    return ",".join(f"{name}:{describe_type(hints[name])}" for name in names)

@@ -54,6 +54,7 @@ from elastic_daemon.head.supervisor.restart_gate import GateState, RestartGate, 
 from elastic_daemon.head.supervisor.start_policy import StartupConfig, update_policy
 from elastic_daemon.head.supervisor.startup import Startup
 from elastic_daemon.head.supervisor.state_writer import StateWriter
+from elastic_daemon.head.supervisor.stored_settings import StoredSettings
 from elastic_daemon.head.supervisor.systemd import SERVING_STATUSES, SystemdReporter
 from elastic_daemon.head.supervisor.takeover import PendingEvents, SupervisorSnapshot, load_snapshot, save_snapshot
 from elastic_daemon.node.checkpoint_cache import keep_resident
@@ -299,7 +300,7 @@ class Supervisor:
         served, stopping = predecessor.controller.served, predecessor.controller.stop_by is not None
         self._restart_gate.set_state(choose_gate_state(has_served=served, stopping=stopping, frontend_ready=False))
         # The front end may have missed a reload that revoked a key.
-        self._frontend.apply_settings(make_frontend_settings(predecessor.settings))
+        self._frontend.apply_settings(make_frontend_settings(self.settings))
 
     def _report_progress(self, phase: str) -> None:
         self._startup_phase = phase
@@ -727,7 +728,7 @@ class Supervisor:
     def _save_snapshot(self) -> None:
         if self._controller_snapshot is not None:
             barred = dict(self._gpus.barred), self._state_writer.barred_on_disk
-            state = self._controller_snapshot, self.settings, self._watchdog.saved_state
+            state = self._controller_snapshot, StoredSettings.from_settings(self.settings), self._watchdog.saved_state
             kv_pool = self._kv_pool.pool.rank_bytes, self._kv_pool.pool.demand
             save_snapshot(self._snapshot_record, SupervisorSnapshot(*state, *barred, self._head.saved_state, kv_pool))
             self._head.replicate(self._controller_snapshot, self._gpus.barred)
@@ -784,6 +785,6 @@ async def run_supervisor(resources: SupervisorResources, settings: Settings, sou
     """Run the first supervisor, or take over from the previous one, and return the daemon's exit code."""
     predecessor = load_snapshot(resources.snapshot_record)
     if predecessor is not None:
-        settings = predecessor.settings
+        settings = predecessor.settings.restore()
         configure_logging(settings.log_level)
     return await Supervisor(settings, sources).run(resources, predecessor)

@@ -7,25 +7,18 @@ import contextlib
 import pickle
 from collections.abc import Collection
 from dataclasses import dataclass
-from datetime import date, datetime, time
-from pathlib import Path
-from typing import Any
 
 import msgspec
-from pydantic import SecretStr
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.head.supervisor.leadership import HeadSnapshot
+from elastic_daemon.head.supervisor.stored_settings import StoredSettings
 from elastic_daemon.node.kv_pool.sizing import Demand
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
 from elastic_daemon.node.watchdog.link import WatchdogSnapshot
-from elastic_daemon.settings.schema import Settings
 
 RECONNECT_TIMEOUT_S = 2.0
 """A process that has not reconnected by then is left to the first fence, which it must acknowledge."""
-
-_TIME_TYPES = (date, datetime, time)
-"""The `vllm` table of a TOML settings file can contain these."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +30,7 @@ class SupervisorSnapshot:
     """
 
     controller: p.ControllerSnapshot
-    settings: Settings
+    settings: StoredSettings
     watchdog: WatchdogSnapshot
     barred: dict[str, str]
     barred_on_disk: dict[str, str]
@@ -47,30 +40,13 @@ class SupervisorSnapshot:
 
 def save_snapshot(record: SharedRecord, snapshot: SupervisorSnapshot) -> None:
     # Only builtins are pickled: a pickled class would tie the snapshot to that class's module path.
-    record.write(pickle.dumps(msgspec.to_builtins(snapshot, enc_hook=_to_builtins, builtin_types=_TIME_TYPES)))
+    record.write(pickle.dumps(msgspec.to_builtins(snapshot)))
 
 
 def load_snapshot(record: SharedRecord) -> SupervisorSnapshot | None:
     """Return the snapshot of the previous supervisor, which had the same protocol fingerprint, if there was one."""
     data = record.read()
-    return None if data is None else msgspec.convert(pickle.loads(data), SupervisorSnapshot, dec_hook=_restore_settings)
-
-
-def _to_builtins(value: object) -> object:
-    match value:
-        case Settings():
-            return dict(value), value.model_fields_set, value.__pydantic_private__
-        case SecretStr():
-            return value.get_secret_value()
-        case Path():
-            return str(value)
-    raise TypeError(f"a {type(value).__name__} cannot be stored in a snapshot")
-
-
-def _restore_settings(_: type, stored: Any) -> Settings:
-    values, fields_set, private = stored
-    settings = Settings.model_construct(set(fields_set), **dict(Settings.model_validate(values)))
-    return settings.with_consumed_flags(frozenset(private["_consumed_flags"]))
+    return None if data is None else msgspec.convert(pickle.loads(data), SupervisorSnapshot)
 
 
 class PendingEvents:

@@ -21,6 +21,7 @@ from tests.support.documents import ROOT
 pytestmark = pytest.mark.chaos
 
 INCOMPATIBLE_VERSION = ROOT / "tests" / "chaos" / "incompatible_version.py"
+SCHEMA = ROOT / "elastic_daemon" / "settings" / "schema.py"
 
 
 def site_environment(site: Path) -> dict[str, str]:
@@ -90,6 +91,60 @@ def test_incompatible_version_is_refused(cluster: Cluster, site: Path) -> None:
     assert upgrade(cluster)[0] == 0
     cluster.wait_for(lambda: cluster.events("supervisor_replaced"))
     assert cluster.supervisor_pid != before
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_release_that_adds_a_setting_takes_over(tmp_path: Path) -> None:
+    site, config = tmp_path / "site", tmp_path / "config.toml"
+    config.write_text("hold_timeout = 77")
+    flags = ("--data-parallel-size", "2", "--restore", "auto", "--config", str(config))
+    with Cluster(tmp_path / "run", *flags, env=site_environment(site), warm=False) as cluster:
+
+        def reload() -> list[str]:
+            count = len(cluster.events("reloaded"))
+            cluster.process.send_signal(signal.SIGHUP)
+            [event] = cluster.wait_for(lambda: cluster.events("reloaded")[count:])
+            return event["applied"] + event["needs_restart"]
+
+        def upgrade_and_wait() -> None:
+            before = cluster.supervisor_pid
+            status, output = upgrade(cluster)
+            assert status == 0, output
+            cluster.wait_for_failover(before)
+
+        ranks = [cluster.pid(rank) for rank in range(2)]
+        install_schema(site, "    added_setting: int = _reloadable(1, description='new')\n")
+        config.write_text("hold_timeout = 77\nadded_setting = 2")
+        status, output = upgrade(cluster)
+        assert status == 1 and "added_setting" in output, "its value would be ignored"
+
+        config.write_text("hold_timeout = 77")
+        with under_load(cluster):
+            upgrade_and_wait()
+        config.write_text("hold_timeout = 78\nadded_setting = 2")
+        assert reload() == ["hold_timeout", "added_setting"]
+
+        # The master process forks the replacement from the old code, which keeps the reloaded settings that it knows.
+        upgraded = cluster.supervisor_pid
+        assert_correct_output(cluster, during=lambda: os.kill(upgraded, signal.SIGKILL))
+        cluster.wait_for_failover(upgraded)
+        assert cluster.logged("settings_ignored")
+        config.write_text("hold_timeout = 78")
+        assert reload() == []
+
+        upgrade_and_wait()
+        assert [cluster.pid(rank) for rank in range(2)] == ranks
+        assert_correct_output(cluster, during=lambda: cluster.kill(1))
+        cluster.wait_for(lambda: len(cluster.active()) == 2, 60)
+
+
+def install_schema(site: Path, field: str) -> None:
+    """Make each new program import a copy of the settings' schema that has one more field."""
+    before, last_field, after = SCHEMA.read_text(encoding="utf-8").partition("    engine_flags: tuple")
+    (site / "schema.py").write_text(before + field + last_field + after, encoding="utf-8")
+    hook = f"import elastic_daemon.settings\nelastic_daemon.settings.__path__.insert(0, {str(site)!r})\n"
+    (site / "sitecustomize.py").write_text(hook)
 
 
 @pytest.mark.slow

@@ -4,18 +4,16 @@ import pickletools
 import subprocess
 import sys
 from dataclasses import make_dataclass
-from datetime import date
 from enum import Enum
-from pathlib import Path
-from typing import get_args
+from typing import NamedTuple, get_args
 
 import pytest
-from pydantic import BaseModel
 
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.protocol import SaveSnapshot
-from elastic_daemon.head.supervisor.fingerprint import PROTOCOL_TYPES, protocol_fingerprint
+from elastic_daemon.head.supervisor.fingerprint import INHERITED_STATE, MESSAGES, protocol_fingerprint
+from elastic_daemon.head.supervisor.stored_settings import StoredSettings
 from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot, load_snapshot, save_snapshot
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
 from elastic_daemon.node.watchdog.gpus import GpuAllowList
@@ -24,9 +22,14 @@ from elastic_daemon.node.watchdog.link import WatchdogSnapshot
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.wire import node_messages, shim_messages
 from elastic_daemon.wire.codec import wire_tag
-from elastic_daemon.wire.structure import describe_type
+from elastic_daemon.wire.structure import describe_messages, describe_type
 
-Inner = make_dataclass("Inner", [("color", Enum("Color", {"RED": 1}))])
+Color = Enum("Color", {"RED": 1})
+Inner = make_dataclass("Inner", [("color", Color)])
+
+
+class InnerTuple(NamedTuple):
+    color: Color
 
 
 def message(name="Message", tag="Message", **types):
@@ -42,41 +45,29 @@ def message(name="Message", tag="Message", **types):
         message(inner=Inner, rank=int),
         message(rank=int, inner=tuple[Inner, ...]),
         message(rank=int, inner=make_dataclass("Inner", [("color", Enum("Color", {"RED": 2}))])),
+        message(rank=int, inner=InnerTuple),
         message(tag="Other", rank=int, inner=Inner),
     ],
 )
 def test_another_structure_changes_the_description(other):
-    assert describe_type(message(rank=int, inner=Inner)) != describe_type(other)
+    assert describe_messages(message(rank=int, inner=Inner)) != describe_messages(other)
 
 
-def test_moving_classes_keeps_the_description():
-    inner = make_dataclass("Inner", [("color", Enum("Shade", {"CRIMSON": 1}))])
+def test_names_that_are_not_on_the_wire_do_not_count():
+    inner = make_dataclass("Nested", [("color", Enum("Shade", {"CRIMSON": 1}))])
     renamed = message("Renamed", rank=int, inner=dict[str, inner])
     inner.__module__ = renamed.__module__ = "elastic_daemon.errors"
-    assert describe_type(renamed) == describe_type(message(rank=int, inner=dict[str, Inner]))
+    assert describe_messages(renamed) == describe_messages(message(rank=int, inner=dict[str, Inner]))
 
 
-def test_private_attributes_count():
-    class Before(BaseModel):
-        rank: int
-
-    class After(Before):
-        _seen: bool = False
-
-    assert describe_type(Before) != describe_type(After)
+def test_class_name_counts_if_it_is_the_tag():
+    assert describe_messages(Inner) != describe_messages(make_dataclass("Renamed", [("color", Color)]))
 
 
-def test_messages_and_snapshots_are_covered():
-    description = "".join(map(describe_type, PROTOCOL_TYPES))
-    for part in (
-        "Fence(rank:int,epoch:int)",
-        "barred_on_disk:",
-        "hold_timeout:float",
-        "evicts:int",
-        "_visible_devices:",
-    ):
-        assert part in description
-    assert "elastic_daemon" not in description
+def test_messages_and_snapshots_are_covered_but_not_the_names_of_settings():
+    description = "".join([*map(describe_messages, MESSAGES), *map(describe_type, INHERITED_STATE)])
+    assert "Fence{rank:int,epoch:int}" in description and "barred_on_disk:" in description
+    assert "elastic_daemon" not in description and "ssl_ciphers" not in description
 
 
 def test_another_process_computes_the_same_fingerprint():
@@ -85,7 +76,7 @@ def test_another_process_computes_the_same_fingerprint():
     assert output.strip() == protocol_fingerprint()
 
 
-@pytest.mark.parametrize("union", [*PROTOCOL_TYPES, shim_messages.FromShim, shim_messages.ToShim])
+@pytest.mark.parametrize("union", [*MESSAGES, shim_messages.FromShim, shim_messages.ToShim])
 def test_tags_are_unique_in_each_direction(union):
     tags = [wire_tag(type_) for type_ in get_args(union)]
     assert len(tags) == len(set(tags))
@@ -98,7 +89,7 @@ def test_messages_that_cross_versions_keep_the_tags_of_the_release():
         *(node_messages.OpenConnection, node_messages.AgentHello, node_messages.JoinRejected),
     )
     released = "LetGo Renew Circumstances Notify OnItsOwn Unfit Ended Open AgentHello Unwelcome"
-    assert [type_.wire_tag for type_ in types] == released.split()
+    assert list(map(wire_tag, types)) == released.split()
 
 
 def test_snapshot_round_trips_without_naming_our_classes():
@@ -108,21 +99,26 @@ def test_snapshot_round_trips_without_naming_our_classes():
         model="/models/not-utf8-\udcff",
         admin_key="secret",
         api_key=("a", "b"),
-        state_dir=Path("/var/lib/x"),
+        state_dir="/var/lib/x",
         restore="off",
+        kv_pool_size=0.5,
+        experimental=True,
         engine_flags=("--seed", "1"),
-        vllm={"revision": date(2026, 1, 2), "overrides": {"a": [1, None]}},
+        vllm={"overrides": {"a": [1, None]}},
     ).with_consumed_flags(frozenset({"--nnodes"}))
+    stored = StoredSettings.from_settings(settings)
     watchdog = WatchdogSnapshot(
         ("GPU-a",), GpuAllowList("0,1", _allowed_ids={"GPU-a"}), HandlerSnapshot({"GPU-a": 1.5}, {})
     )
     record = SharedRecord()
     assert load_snapshot(record) is None
 
-    save_snapshot(record, SupervisorSnapshot(controller, settings, watchdog, {"GPU-b": "failed"}, {}))
+    save_snapshot(record, SupervisorSnapshot(controller, stored, watchdog, {"GPU-b": "failed"}, {}))
     loaded = load_snapshot(record)
 
-    assert (loaded.controller, loaded.settings, loaded.barred) == (controller, settings, {"GPU-b": "failed"})
-    assert loaded.settings.model_fields_set == settings.model_fields_set
+    assert (loaded.controller, loaded.barred) == (controller, {"GPU-b": "failed"})
+    restored = loaded.settings.restore()
+    assert restored == settings and restored.model_fields_set == settings.model_fields_set
+    assert list(map(type, dict(restored).values())) == list(map(type, dict(settings).values()))
     assert (vars(loaded.watchdog.allowed), loaded.watchdog.handler) == (vars(watchdog.allowed), watchdog.handler)
     assert not [arg for _, arg, _ in pickletools.genops(record.read()) if str(arg).startswith("elastic_daemon.")]
