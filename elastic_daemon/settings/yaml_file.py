@@ -22,6 +22,8 @@ YAML_NAME_IN_ERROR = re.compile(r"\b(alias|anchor|tag|handle) ['\"].*")
 
 QUOTES_HINT = "put quotes around a value that begins with *, & or !"
 
+NO_BREAK_SPACE = re.compile(r"[\u00a0\u202f]")
+
 STANDARD_TAG = "tag:yaml.org,2002:"
 JSON_EXPONENT = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?[eE][-+]?\d+")
 """A number in JSON and YAML 1.2, but mostly a string in YAML 1.1."""
@@ -115,13 +117,20 @@ def _parse(text: str, path: str) -> list[tuple[str, int, Tree]]:
         line = text.count("\n", 0, error.position) + 1
         raise ConfigError(f"{path}:{line}: remove the control character U+{error.character:04X}") from None
     except yaml.MarkedYAMLError as error:  # the full message quotes the line, which may contain a key
-        line, problem = error.problem_mark.line + 1, error.problem
-        if error.context_mark is not None and (start := error.context_mark.line + 1) != line:
-            problem += f" ({error.context} from line {start})"
-        problem = YAML_NAME_IN_ERROR.sub(rf"\1: {QUOTES_HINT}", problem)
-        raise ConfigError(f"{path}:{line}: {problem}") from None
+        raise ConfigError(f"{path}:{error.problem_mark.line + 1}: {_describe_error(error, text)}") from None
     except RecursionError:
         raise ConfigError(f"{path}: the values are nested too deeply") from None
+
+
+def _describe_error(error: yaml.MarkedYAMLError, text: str) -> str:
+    problem = error.problem
+    if error.context_mark is not None and error.context_mark.line != error.problem_mark.line:
+        problem = f"{error.context} from line {error.context_mark.line + 1}, {problem}"
+    problem = YAML_NAME_IN_ERROR.sub(rf"\1: {QUOTES_HINT}", problem)
+    if match := NO_BREAK_SPACE.search(text):  # invisible, and to the parser a letter
+        line = text.count("\n", 0, match.start()) + 1
+        problem += f"; line {line} has a no-break space"
+    return problem
 
 
 def _check_keys(mapping: yaml.MappingNode, identify: Callable[[str], str] = str) -> None:

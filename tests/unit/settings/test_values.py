@@ -184,6 +184,10 @@ def test_yaml_syntax_errors_name_the_line(line: str, before: str, after: str) ->
     assert message.startswith("v.yaml:2: ") or "line 2" in message
 
 
+def test_yaml_error_points_to_a_no_break_space() -> None:
+    assert "line 1 has a no-break space" in error("v.yaml", "seed:\xa01\nport: 1")
+
+
 def test_recursive_alias_is_rejected() -> None:
     assert error("v.yaml", "hf-overrides: &a {b: *a}").startswith("v.yaml:1: ")
 
