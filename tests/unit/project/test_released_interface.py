@@ -1,24 +1,23 @@
-"""Everything that a release offered is still there.
+"""Every name that the released manual showed still exists, and state files of earlier versions still open.
 
-data/released/ has one file per release, with its names and with state files as it wrote them. These files never change.
+data/released/ has these names, and state files as each version wrote them. The files never change: a name that is
+removed goes into `REMOVED`, and needs an upgrade step in CHANGELOG.md.
 """
 
 from __future__ import annotations
 
 import argparse
 import ast
-import importlib
-import inspect
 import json
 import re
 import tomllib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from enum import Enum
 from typing import Any
 
 import httpx
 import pytest
+import yaml
 from starlette.routing import Route
 
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
@@ -35,6 +34,7 @@ from elastic_daemon.settings.sources import NON_SETTING_ENV_VARS
 from elastic_daemon.settings.toml_file import from_toml
 from tests.support.documents import ROOT
 from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
+from tests.unit.project.helm_chart import CHART
 from tests.unit.project.installation import environment, make
 from tests.unit.telemetry.documented_events import documented
 from tests.unit.telemetry.exported_metrics import EXPORTED
@@ -43,26 +43,25 @@ from watchdog.policy.signals import load_signal_table
 from watchdog.policy.state import StateStore
 from watchdog.policy.verdict import GpuHistory, Verdict
 
-RELEASES = {
-    path.stem: json.loads(path.read_text()) for path in (ROOT / "tests/unit/project/data/released").glob("*.json")
-}
-LATEST = RELEASES["544f4df"]
-"""Only this release's file has Python names, log events and make targets. They include those of the earlier one."""
+DATA = ROOT / "tests/unit/project/data/released"
+RELEASED = json.loads((DATA / "18bd18ea.json").read_text())
+REMOVED = {"share/doc/elastic-daemon/deploy/kubernetes/elastic-daemon.yaml": "LeaderWorkerSet"}
+"""Each removed name, as `missing` reports it, and a word of its upgrade step."""
 
 LOG_LEVELS = {"debug", "info", "warning", "error", "exception"}
 
 
-@pytest.fixture(params=sorted(RELEASES))
-def released(request):
-    return RELEASES[request.param]
+def missing(kind: str, offered: Iterable[str] | Mapping[str, Iterable[str]]) -> list[str]:
+    """Return the released names of this kind that are gone without an upgrade step.
 
-
-def missing(released: Mapping[str, str], offered: Mapping[str, Iterable[str]]) -> list[str]:
-    """Return the released names that are no longer offered. Each value of `released` is a space-separated list."""
-    lost = [thing for thing in released if thing not in offered]
-    for thing in released.keys() & offered.keys():
-        lost += [f"{thing}: {name}" for name in set(released[thing].split()) - set(offered[thing])]
-    return sorted(lost)
+    The data of a kind is a space-separated list of names, or maps each name to such a list of its parts.
+    """
+    released = RELEASED[kind]
+    lost = set(released.split() if isinstance(released, str) else released) - set(offered)
+    if isinstance(released, dict) and isinstance(offered, Mapping):
+        for name in released.keys() & offered.keys():
+            lost |= {f"{name}: {part}" for part in set(released[name].split()) - set(offered[name])}
+    return sorted(lost - REMOVED.keys())
 
 
 def commands(parser: argparse.ArgumentParser, name: str) -> dict[str, set[str]]:
@@ -98,32 +97,6 @@ def routes(document: Mapping[str, Any]) -> dict[str, set[str]]:
     return found
 
 
-def python_names(module_name: str) -> dict[str, set[str]]:
-    """Map each name in `__all__`, and each public method, to its members and its parameters (`position:name`)."""
-
-    def parameters(function) -> set[str]:
-        return {
-            f"{'*' if parameter.kind is parameter.KEYWORD_ONLY else position}:{parameter.name}"
-            for position, parameter in enumerate(inspect.signature(function).parameters.values())
-        }
-
-    module, found = importlib.import_module(module_name), {}
-    for name in module.__all__:
-        value, path = getattr(module, name), f"{module_name}.{name}"
-        found[path] = parameters(value) if inspect.isfunction(value) else set()
-        if not inspect.isclass(value):
-            continue
-        for base in (base for base in value.__mro__ if base.__module__.startswith(("elastic_daemon", "watchdog"))):
-            for member in {*vars(base), *inspect.get_annotations(base)}:
-                if not member.startswith("_"):
-                    found[path].add(member)
-                    if inspect.isfunction(method := getattr(value, member, None)) or inspect.ismethod(method):
-                        found[f"{path}.{member}"] = parameters(method)
-            if "__init__" in vars(base) and not issubclass(value, Enum):
-                found[path] |= parameters(value.__init__)
-    return found
-
-
 def log_events() -> dict[str, set[str]]:
     """Map the name of each log event in the source to its fields."""
     found = defaultdict(set)
@@ -150,64 +123,65 @@ class Plane(FakeControlPlane):
         return super()._replies_to(action)
 
 
-def test_commands_with_flags_and_exit_statuses(released):
+def test_commands_with_flags_and_exit_statuses():
     offered = commands(make_parser(), "elastic-daemon") | commands(watchdog_parser(), "elastic-watchdog")
-    assert not missing(released["commands"], offered)
+    assert not missing("commands", offered)
 
 
-def test_settings_and_variables(released):
-    settings, known = released["settings"].split(), Settings.model_fields
+def test_settings_and_variables():
+    settings, known = RELEASED["settings"].split(), Settings.model_fields
     assert list(from_toml("".join(f"{name} = 1\n" for name in settings), "file", known)) == settings
     assert list(from_environment({f"ELASTIC_{name.upper()}": "1" for name in settings}, known, ())) == settings
-    assert not set(released["other variables"].split()) - NON_SETTING_ENV_VARS
+    assert not missing("other variables", NON_SETTING_ENV_VARS)
 
 
-def test_signals(released):
-    assert not set(released["signals"].split()) - load_signal_table().rules.keys()
+def test_signals():
+    assert not missing("signals", load_signal_table().rules)
 
 
-def test_routes(released):
+def test_routes():
     app = make_control_app(FakeControlPlane())
     offered = routes(build_control_openapi(app))
     for route in (*app.routes, *build_watchdog_app(app, None).routes):  # the document has no HEAD, and no watchdog
         if isinstance(route, Route):
             offered = {f"{method} {route.path}": set() for method in route.methods or ()} | offered
-    assert not missing(released["routes"], offered)
+    assert not missing("routes", offered)
 
 
-def test_routes_of_vllm(released):
+def test_routes_of_vllm():
     """tests/contract/frontend/test_openai_app.py compares the application with this table."""
     served = {path for path, policy in ROUTE_POLICIES.items() if policy.enabled_by is None}
-    assert not set(released["routes of vLLM"].split()) - served
+    assert not missing("routes of vLLM", served)
 
 
-async def test_fields_of_answers_and_events(released):
+async def test_fields_of_answers_and_events():
     plane = Plane()
     offered = {}
     async with httpx.AsyncClient(transport=httpx.ASGITransport(make_control_app(plane)), base_url="http://d") as client:
-        for request in released["answers"]:  # operations come first, so that there are events
+        for request in RELEASED["answers"]:  # operations come first, so that there are events
             method, path, *body = request.split(" ", 2)
             path = path.format(uuid=GPU, operation=next((it.operation for it in plane.operations.all()), ""))
             answer = await client.request(method, path, json=json.loads(body[0]) if body else None)
             offered[request] = set(fields(answer.json()))
         events = (await client.get("/events")).json()
-    assert not missing(released["answers"], offered)
-    assert not missing(released["fields of events"], {event["event"]: event for event in events})
+    assert not missing("answers", offered)
+    assert not missing("fields of events", {event["event"]: event for event in events})
 
 
-def test_events(released):
+def test_events():
     """test_docs.py holds that table to the events that the code records."""
-    assert not set(released["events"].split()) - documented().keys()
+    assert not missing("events", documented())
 
 
-def test_metrics(released):
+def test_metrics():
     """test_metrics.py holds that table to the registry. An additional label would change what queries return."""
     offered = {name: " ".join((kind, *labels)) for name, (kind, labels) in EXPORTED.items()}
-    assert {name: offered.get(name) for name in released["metrics"]} == released["metrics"]
+    assert {name: offered.get(name) for name in RELEASED["metrics"]} == RELEASED["metrics"]
 
 
-def test_state_files(released, tmp_path):
-    for name, content in released["state files"].items():
+@pytest.mark.parametrize("version", sorted(DATA.glob("*.json")), ids=lambda path: path.stem)
+def test_state_files(version, tmp_path):
+    for name, content in json.loads(version.read_text())["state files"].items():
         (tmp_path / name).write_text(json.dumps(content), encoding="utf-8")
     settings = Settings(state_dir=tmp_path)
     stored_gpu = "GPU-00000000-0000-0000-0000-000000000001"
@@ -217,24 +191,41 @@ def test_state_files(released, tmp_path):
 
 
 @pytest.mark.long
-def test_units_and_other_installed_files(released, tmp_path):
+def test_units_and_other_installed_files(tmp_path):
     make("install", prefix := tmp_path / "prefix", environment(tmp_path / "venv"))
-    assert not [name for name in released["installed"].split() if not (prefix / name).exists()]
+    assert not missing("installed", [str(path.relative_to(prefix)) for path in prefix.rglob("*")])
 
 
-def test_entry_points():
-    assert (
-        tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].items() >= LATEST["scripts"].items()
-    )
-    for module in LATEST["runnable modules"].split():
-        path = ROOT / module.replace(".", "/")
-        assert path.with_suffix(".py").exists() or (path / "__main__.py").exists(), module
+def test_log_events_and_their_fields():
+    assert not missing("log events", log_events())
 
 
-@pytest.mark.parametrize("command", LATEST["JSON of commands"])
+def test_alerts():
+    assert not missing("alerts", re.findall(r"alert: (\w+)", (ROOT / "deploy/prometheus/alerts.yml").read_text()))
+
+
+def test_chart_values():
+    assert not missing("chart values", fields(yaml.safe_load((CHART / "values.yaml").read_text())))
+
+
+def test_make_targets():
+    assert not missing("make targets", re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+
+
+def test_programs():
+    assert not missing("programs", tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].keys())
+
+
+@pytest.mark.parametrize("word", REMOVED.values())
+def test_each_removal_has_an_upgrade_step(word):
+    sections = (ROOT / "CHANGELOG.md").read_text().split("\n#")
+    assert any(word in section for section in sections if section.startswith("## Upgrade steps"))
+
+
+@pytest.mark.parametrize("command", RELEASED["JSON of commands"])
 def test_json_output_of_commands(command, capsys, monkeypatch):
     monkeypatch.chdir(ROOT)
     with pytest.raises(SystemExit) as exited:
         main(command.split())
     assert not exited.value.code
-    assert not set(LATEST["JSON of commands"][command].split()) - set(fields(json.loads(capsys.readouterr().out)))
+    assert not set(RELEASED["JSON of commands"][command].split()) - set(fields(json.loads(capsys.readouterr().out)))
