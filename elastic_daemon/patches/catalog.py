@@ -328,7 +328,7 @@ _PATCHES = (
           device="cuda"),
     Patch("gil.copy_stream", f"{_V2}.model_runner:GPUModelRunner().output_copy_stream",
           "`torch.Stream` holds the GIL in `wait_stream`, which runs in every step. `torch.cuda.Stream` does not.",
-          test="contract/patches/test_gil.py", gpu_test="gpu/test_gpu_drill.py",
+          test="gpu/test_gpu_drill.py",
           remove_when="torch releases the GIL there",
           device="cuda"),
 

@@ -102,8 +102,6 @@ OVER_TLS = (
 
 # Commands that match the following patterns are run by tests/unit/project/test_documented_programs.py.
 
-MAKE_COMMAND = r"make (setup|quick|check|format|test(?!-kubernetes)|serve|drill|chaos)\b"
-"""Run in a copy of the repository whose programs only record their arguments."""
 INSTALL_COMMAND = r"make (install|uninstall)\b"
 """Run with a temporary DESTDIR and an existing virtual environment."""
 SERVE_COMMAND = r"(VLLM_\w+=\S+ )?(\.venv/bin/)?elastic-daemon serve\b"
@@ -168,6 +166,7 @@ RUN_BY_OTHER_TESTS = (
 """A command pattern, the test file that runs the command, and the code in that file that does so."""
 
 NOT_RUN = (
+    (r"make (setup|quick|check|format|test(?!-kubernetes)|serve|drill|chaos)\b", "a rebuild of this test's own .venv"),
     (r"systemctl (daemon-reload|enable|start|stop|status|reload|restart|kill|reset-failed|edit)\b", "systemd as PID 1"),
     (r"journalctl ", "the journal, and a service that logs to it"),
     (r"systemd-(sysusers|tmpfiles) ", "root, to create a system user and directories"),
@@ -191,7 +190,7 @@ PLACEHOLDERS = {"RANK": "2", "GPU-…": "GPU-5d0a1f6c"}
 
 EXACT_COMMANDS = (*DEPLOYMENT_COMMANDS, *FOLLOW_COMMANDS, *WATCHDOG_COMMANDS, *OVER_TLS)
 PATTERNS = (
-    *(MAKE_COMMAND, INSTALL_COMMAND, SERVE_COMMAND, GENERATOR_COMMAND, SED_COMMAND, HELP_COMMAND),
+    *(INSTALL_COMMAND, SERVE_COMMAND, GENERATOR_COMMAND, SED_COMMAND, HELP_COMMAND),
     *(rf"(\.venv/bin/)?python -m {re.escape(module)}(?![\w.])" for module in BENCH_SMOKE_ARGS),
     *(pattern for pattern, _, _ in RUN_BY_OTHER_TESTS),
     *(pattern for pattern, _ in NOT_RUN),

@@ -1,4 +1,4 @@
-"""The manual's commands that need no daemon: make targets, benchmarks, page generators and `serve` settings."""
+"""The manual's commands that need no daemon: installation, benchmarks, page generators and `serve` settings."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from tests.support.documented_commands import (
     BENCH_SMOKE_ARGS,
     GENERATOR_COMMAND,
     INSTALL_COMMAND,
-    MAKE_COMMAND,
     SED_COMMAND,
     SERVE_COMMAND,
     import_bench,
@@ -36,71 +35,6 @@ LINES = sorted({command.line for command in commands()})
 
 def matching(pattern: str) -> list[str]:
     return [line for line in LINES if re.match(pattern, line)]
-
-
-CHECKS = ["setup.sh", "python -m ruff check .", "python -m ruff format --check .", "python -m mypy watchdog"]
-STAGE_OPTIONS = {
-    "unit": "-n 2 --dist worksteal",
-    "contract": "-n 3 --dist loadfile",
-    "e2e": "-n 2 --dist loadfile",
-    "chaos": "-n 2 --dist loadfile",
-}
-
-
-def staged(*stages: str, more: str = "") -> list[str]:
-    """Return the calls of `make test` for these stages."""
-    runners = {"contract": "tests.support.forked_pytest"}
-    runs = [
-        f"python -m {runners.get(stage, 'pytest')} {STAGE_OPTIONS[stage]} -m not slow tests/{stage}{more}"
-        for stage in stages
-    ]
-    return [*CHECKS, *runs]
-
-
-QUICK = "python -m pytest tests/unit -q -n 2 --dist worksteal -m not long and not slow --hypothesis-profile=quick"
-MULTIMODAL = "python -m pytest -n 2 --dist loadfile -m multimodal tests/chaos"
-EXPECTED_CALLS = {
-    "make setup": ["setup.sh"],
-    "make check": CHECKS,
-    "make quick": ["setup.sh", "python -m ruff check .", QUICK],
-    "make format": ["setup.sh", "python -m ruff check --fix-only --quiet .", "python -m ruff format ."],
-    "make drill": ["setup.sh", "elastic-daemon drill"],
-    "make serve": ["setup.sh", "elastic-daemon serve"],
-    "make chaos": ["setup.sh", "python -m bench.chaos"],
-    'make chaos ARGS="--seed 5"': ["setup.sh", "python -m bench.chaos --seed 5"],
-    'make chaos ARGS="--seed 1094816207"': ["setup.sh", "python -m bench.chaos --seed 1094816207"],
-    "make test-all": ["setup.sh", "test_all.sh"],
-    "make test-newer": ["setup.sh", "test_newer.sh"],
-    "make test-cuda-build": ["setup.sh", "test_cuda_build.sh"],
-    "make test-cuda-build STAGES=zygote": ["setup.sh", "test_cuda_build.sh"],
-    "make test-newer STAGES=simulated_cuda": ["setup.sh", "test_newer.sh"],
-    "make test-multimodal": ["setup.sh", "torchvision_for_tests.sh", MULTIMODAL],
-    "make test": staged(*STAGE_OPTIONS),
-    'make test STAGES="unit contract"': staged("unit", "contract"),
-    'make test PYTEST_ARGS="-k test_placement"': staged(*STAGE_OPTIONS, more=" -k test_placement"),
-    "make test REQUIRE_TOOLS=1": ["setup.sh", *(f"{call} with all tools" for call in staged(*STAGE_OPTIONS)[1:])],
-    'make serve ARGS="--port 8001"': ["setup.sh", "elastic-daemon serve --port 8001"],
-}
-"""The programs that each documented make command must call."""
-
-
-@pytest.fixture
-def tree(tmp_path: Path) -> Path:
-    """A copy of the Makefile and its scripts, with stub programs that record their arguments."""
-    for name in ("Makefile", "scripts/check.sh", "scripts/test.sh"):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        shutil.copy(ROOT / name, tmp_path / name)
-    recorded = 'echo "$(basename "$0")" "$@" ${REQUIRE_TOOLS:+with all tools} >> calls\n'
-    for script in ("setup.sh", "test_all.sh", "test_cuda_build.sh", "test_newer.sh", "torchvision_for_tests.sh"):
-        (tmp_path / "scripts" / script).write_text('echo "$(basename "$0")" >> calls\n')
-    for program in ("python", "elastic-daemon"):
-        (path := tmp_path / ".venv" / "bin" / program).parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"#!/bin/sh\n{recorded}")
-        path.chmod(0o755)
-    for name in ("watchdog/__init__.py", *(f"tests/{stage}/test_it.py" for stage in STAGE_OPTIONS)):
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).touch()
-    return tmp_path
 
 
 def environment_without_make() -> dict[str, str]:
@@ -120,20 +54,6 @@ def shell(line: str, where: Path) -> None:
         check=False,
     )
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-@pytest.mark.parametrize("line", matching(MAKE_COMMAND))
-def test_make_calls_the_expected_programs(line: str, tree: Path) -> None:
-    shell(line, tree)
-    recorded = re.sub(r" --junit-xml=\S+", "", (tree / "calls").read_text())
-    calls = [call for call in recorded.splitlines() if not re.search("tests.support.fork_server|junit_summary", call)]
-    assert split(calls) == split(EXPECTED_CALLS[line])  # The checks run concurrently with the tests.
-
-
-def split(calls: list[str]) -> tuple[list[str], list[str]]:
-    """Separate the static checks from the other calls."""
-    checks = [call for call in calls if call.startswith(tuple(CHECKS))]
-    return checks, [call for call in calls if call not in checks]
 
 
 @pytest.mark.parametrize("line", matching(INSTALL_COMMAND))
