@@ -72,7 +72,7 @@ daemon stops when its terminal closes, unless it was started with `nohup` or `se
 | variable | meaning |
 |---|---|
 | `ELASTIC_CACERT`, `ELASTIC_CERT`, `ELASTIC_CERT_KEY` | defaults of the [client TLS options](cli.md#common-options) |
-| `CUDA_VISIBLE_DEVICES` | [the GPUs](operations.md#gpu-selection) that the daemon may use |
+| `CUDA_VISIBLE_DEVICES` | [the GPUs](gpu.md#gpu-selection) that the daemon may use |
 | `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID` | set by [systemd](deploy.md#systemd-notifications) |
 | `ELASTIC_FAULT_TRANSFER`, `ELASTIC_FAULT_LINKS`, `ELASTIC_FAULT_HANG`, `ELASTIC_FAULT_CORRUPT` | fault injection \
 for tests: see `elastic_daemon/rank/fault_injection.py` |

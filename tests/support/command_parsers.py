@@ -43,6 +43,7 @@ def parse_command(line: str) -> argparse.Namespace:
 
 VLLM_FLAGS = {
     "--max-model-len",
+    "--max-num-batched-tokens",
     "--enforce-eager",
     "--gpu-memory-utilization",
     "--quantization",

@@ -25,7 +25,6 @@ DEPLOYMENT_COMMANDS = (
         ("zsh", ".zfunc/_elastic-watchdog"),
         ("fish", ".config/fish/completions/elastic-watchdog.fish"),
     )),
-    "elastic-daemon plan ./model --data-parallel-size 4 --gpu-memory 80",
     "elastic-daemon plan ./model --data-parallel-size 16 --gpu-memory 80",
     "elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80",
     "elastic-daemon plan ./model --data-parallel-size 72 --gpu-memory 141 --mtbf-hours 20000 --repair-hours 72",
@@ -53,6 +52,7 @@ DEPLOYMENT_COMMANDS = (
     "elastic-daemon scale 3",
     "elastic-daemon scale 6 --timeout 600 --no-wait",
     "elastic-daemon scale 4",
+    "export ELASTIC_API_KEY=$(openssl rand -hex 32) && printenv ELASTIC_API_KEY",
     "ELASTIC_ADMIN_KEY=… elastic-daemon scale 4 --url http://10.0.0.5:8000",
     "elastic-daemon drain 2",
     "elastic-daemon release 2",
@@ -63,6 +63,7 @@ DEPLOYMENT_COMMANDS = (
     "elastic-daemon release GPU-5d0a1f6c",
     "elastic-daemon release GPU-5d0a1f6c-0000-0000-0000-000000000002",
     "elastic-daemon drill",
+    "ELASTIC_API_KEY=… elastic-daemon drill --url http://10.0.0.1:8000",
     "elastic-daemon drill --kill 0,2 --at 40% --streams 32",
     "elastic-daemon drill --streams 32 --tokens 500 --at 2s --seed 7",
     "elastic-daemon drill --url http://127.0.0.1:8000 --json > drill.json",
@@ -100,11 +101,14 @@ OVER_TLS = (
 )
 """Run against a daemon that requires client certificates, by tests/e2e/cli/test_config_file.py."""
 
+PLAN_COMMAND = r"elastic-daemon plan (Qwen|deepseek-ai)/"
+"""Run on the model's configuration by tests/unit/project/test_documented_commands.py, which compares the output."""
+
 # Commands that match the following patterns are run by tests/unit/project/test_documented_programs.py.
 
 INSTALL_COMMAND = r"make (install|uninstall)\b"
 """Run with a temporary DESTDIR and an existing virtual environment."""
-SERVE_COMMAND = r"(VLLM_\w+=\S+ )?(\.venv/bin/)?elastic-daemon serve\b"
+SERVE_COMMAND = r"(\w+=\S+ )?(\.venv/bin/)?elastic-daemon serve\b"
 """Run with --print-config, which validates the settings. End-to-end tests start real daemons."""
 GENERATOR_COMMAND = r"\.venv/bin/python scripts/\w+_doc\.py"
 """Run with --check, so that no page is written."""
@@ -173,14 +177,13 @@ NOT_RUN = (
     (r"\.venv/bin/python -m pip install --no-deps -r requirements/nixl\.txt", "a 59 MB download"),
     (r"pip install '\.\[cuda(-previous|-next)?\]'", "gigabytes of downloads"),
     (r"uv pip compile ", "the network, and uv"),
-    (r"hf download ", "gigabytes of downloads"),
     (r"bash scripts/newer_vllm\.sh ", "a 500 MB download"),
     (r"python3 -m venv ~/elastic && source ", "a shell that then installs into the environment"),
     (r"ssh -L ", "another machine"),
     (r"(export \w+=\$\(|printenv \w+ \| )?kubectl ", "a cluster"),
     (r"make test-kubernetes|python -m bench\.kubernetes", "a cluster"),
     (r"helm (install|upgrade|test|uninstall) ", "a cluster; tests/unit/project/test_helm.py renders the values"),
-    (r"docker build |export REPOSITORY=", "a registry, and gigabytes of downloads"),
+    (r"docker (build|run) |export REPOSITORY=", "a registry, and gigabytes of downloads"),
     (r"elastic-daemon agent\b", "a second node, which tests/chaos/multinode/test_node_faults.py simulates"),
 )
 """Patterns of commands that no test runs, and what running them would require."""
@@ -190,7 +193,7 @@ PLACEHOLDERS = {"RANK": "2", "GPU-…": "GPU-5d0a1f6c"}
 
 EXACT_COMMANDS = (*DEPLOYMENT_COMMANDS, *FOLLOW_COMMANDS, *WATCHDOG_COMMANDS, *OVER_TLS)
 PATTERNS = (
-    *(INSTALL_COMMAND, SERVE_COMMAND, GENERATOR_COMMAND, SED_COMMAND, HELP_COMMAND),
+    *(PLAN_COMMAND, INSTALL_COMMAND, SERVE_COMMAND, GENERATOR_COMMAND, SED_COMMAND, HELP_COMMAND),
     *(rf"(\.venv/bin/)?python -m {re.escape(module)}(?![\w.])" for module in BENCH_SMOKE_ARGS),
     *(pattern for pattern, _, _ in RUN_BY_OTHER_TESTS),
     *(pattern for pattern, _ in NOT_RUN),

@@ -54,7 +54,7 @@ class Shell:
     def localize(self, line: str) -> str:
         """Substitute the test's addresses, GPUs and paths in a command, and drop jq if it is not installed."""
         for pattern, replacement in (
-            (r"http://(127\.0\.0\.1|10\.0\.0\.5):8000", self._cluster.url),
+            (r"http://(127\.0\.0\.1|10\.0\.0\.\d):8000", self._cluster.url),
             (r"GPU-5d0a1f6c\S*", self._gpus[2]),
             (r"GPU-1c5bf4a2\S*", self._gpus[1]),
             (r"/run/elastic-daemon", str(self._cluster.runtime_dir)),
@@ -62,7 +62,7 @@ class Shell:
             (r"=…", "=key"),
             (r"scale 6", "scale 4"),
             (r"--streams 32( --tokens 500 --at 2s)?", lambda found: SMALL_DRILL + (" --at 0.1s" if found[1] else "")),
-            (r"drill$", "drill --tokens 60"),
+            (r"drill( --url \S+)?$", r"\g<0> --tokens 60"),
             (r"--json > drill.json", f"--json {SMALL_DRILL} > drill.json"),
         ):
             line = re.sub(pattern, replacement, line)

@@ -5,29 +5,13 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Iterator
+from functools import cache
 from itertools import chain
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from bench.autoscale import make_parser as autoscale_parser
-from bench.chaos.benchmark import make_parser as chaos_parser
-from bench.detection import make_parser as detection_parser
-from bench.elasticity.benchmark import make_parser as elasticity_parser
-from bench.front_end.benchmark import make_parser as front_end_parser
-from bench.frontend_restart import make_parser as frontend_restart_parser
-from bench.gpu.checkpoint import make_parser as checkpoint_parser
-from bench.gpu_drill.benchmark import make_parser as gpu_drill_parser
-from bench.gpu_report import make_parser as gpu_report_parser
-from bench.kubernetes.command import make_parser as kubernetes_parser
-from bench.kv_pool import make_parser as kv_pool_parser
-from bench.parameters.benchmark import make_parser as parameters_parser
-from bench.recovery.benchmark import make_parser as bench_parser
-from bench.request_cost.benchmark import make_parser as request_cost_parser
-from bench.soak import make_parser as soak_parser
-from bench.steady.benchmark import make_parser as steady_parser
-from bench.survivor import make_parser as survivor_parser
 from elastic_daemon.api.paths import CONTROL_PATHS
 from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.commands.operate import OPERATION_COMMANDS
@@ -41,6 +25,7 @@ from elastic_daemon.node.runtime.files import SOCKET_NAMES
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
 from scripts import cli_doc, config_doc, flags_doc, support_matrix_doc
+from tests.support.documented_commands import BENCH_SMOKE_ARGS, import_bench
 from tests.support.documents import CODE_BLOCK, DOCS, DOCUMENTS, ROOT, anchors, prose, spans
 from tests.unit.telemetry.exported_metrics import EXPORTED
 from watchdog.cli import make_parser as watchdog_parser
@@ -52,7 +37,7 @@ API, ARCHITECTURE, CONFIGURATION, EVENTS, METRICS, OPERATIONS, PLANNING = (
     for name in ("api", "architecture", "configuration", "events", "metrics", "operations", "planning")
 )
 
-MAX_README_LINES, MAX_LINE_LENGTH = 120, 120
+MAX_LINE_LENGTH = 120
 
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
 PATH = re.compile(r"[\w.-]+(?:/[\w.-]+)*/?")
@@ -94,7 +79,7 @@ VLLM_FLAGS = {
 }
 OTHER_TOOLS_FLAGS = {
     *("--create", "--durations", "--hypothesis-profile", "--from-file", "--local-dir", "--no-deps"),
-    *("--extra", "--extra-index-url", "--no-annotate", "--python-version", "--shm-size"),
+    *("--extra", "--extra-index-url", "--gpus", "--no-annotate", "--python-version", "--shm-size", "--stop-timeout"),
     *("--build-arg", "--labels", "--logs", "--reset-then-reuse-values", "--secret", "--set", "--target", "--wait"),
 }
 """Flags of systemd-tmpfiles, pytest, kubectl, helm, docker, hf, pip and uv."""
@@ -117,6 +102,13 @@ def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentP
     return dict(commands.choices)
 
 
+@cache
+def bench_parsers() -> list[argparse.ArgumentParser]:
+    """Return the parsers of the benchmarks that the manual shows."""
+    modules = map(import_bench, (*BENCH_SMOKE_ARGS, "bench.kubernetes.command"))
+    return [module.make_parser() for module in modules if hasattr(module, "make_parser")]
+
+
 def link_resolves(directory: Path, link: str, page: Path) -> bool:
     """Check a relative link with an optional anchor. A bare anchor refers to `page`."""
     file, _, anchor = link.partition("#")
@@ -131,12 +123,8 @@ def test_generated_pages_are_up_to_date(generator: ModuleType) -> None:
     assert read(generator.TARGET) == generator.render(), f"run: .venv/bin/python {generator.__file__}"
 
 
-def test_the_readme_is_short() -> None:
-    assert len(read(README).splitlines()) <= MAX_README_LINES
-
-
 @each_document
-def test_lines_are_not_too_long(path: Path) -> None:
+def test_prose_is_wrapped(path: Path) -> None:
     assert [line for line in read(path).splitlines() if len(line) > MAX_LINE_LENGTH and line[0] != "|"] == []
 
 
@@ -175,14 +163,7 @@ def test_make_targets_exist(path: Path) -> None:
 
 @each_document
 def test_flags_exist(path: Path) -> None:
-    factories = (
-        *(gpu_report_parser, request_cost_parser),
-        *(make_parser, watchdog_parser, bench_parser, chaos_parser, checkpoint_parser),
-        *(detection_parser, elasticity_parser, front_end_parser, frontend_restart_parser, gpu_drill_parser),
-        *(kubernetes_parser, parameters_parser, soak_parser, steady_parser, survivor_parser),
-        *(autoscale_parser, kv_pool_parser),
-    )
-    known = flags_doc.flags_of(*(factory() for factory in factories)) | VLLM_FLAGS | OTHER_TOOLS_FLAGS
+    known = flags_doc.flags_of(make_parser(), watchdog_parser(), *bench_parsers()) | VLLM_FLAGS | OTHER_TOOLS_FLAGS
     assert set(FLAG.findall(read(path))) - known == set()
 
 

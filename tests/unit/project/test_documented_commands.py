@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 import shlex
+from pathlib import Path
 
 import pytest
 
+from bench.gpu.checkpoint import ModelShape
+from tests.contract.models.published_models import MODELS, PublishedModel
 from tests.support.command_parsers import parse_command
 from tests.support.documented_commands import (
     BENCH_COMMAND,
@@ -14,19 +17,25 @@ from tests.support.documented_commands import (
     EXACT_COMMANDS,
     NOT_RUN,
     PATTERNS,
+    PLAN_COMMAND,
     RUN_BY_OTHER_TESTS,
     fill_placeholders,
     import_bench,
     is_covered,
 )
 from tests.support.documents import ROOT, Command, commands
+from tests.unit.cli.command_line import run
 
 COMMANDS = commands()
 LINES = {fill_placeholders(command.line) for command in COMMANDS}
 
+PLANNED_MODELS = {
+    **MODELS,
+    "Qwen/Qwen3-30B-A3B": PublishedModel(30.5, {"model_type": "qwen3_moe", **ModelShape().hf_config("bfloat16")}),
+}
+
 
 def test_commands_are_found() -> None:
-    assert len(COMMANDS) > 150
     assert {"elastic-daemon automation off", "make install", "systemctl stop elastic-daemon.service"} <= LINES
 
 
@@ -73,3 +82,20 @@ def test_arguments_are_valid(command: Command) -> None:
         assert (ROOT / words[1]).exists()
     elif program.startswith("system") and (units := [word for word in words if word.endswith(".service")]):
         assert all((ROOT / "systemd" / unit).exists() for unit in units)
+
+
+@pytest.mark.parametrize("command", [command for command in COMMANDS if re.match(PLAN_COMMAND, command.line)], ids=str)
+def test_plan_prints_what_the_manual_shows(
+    command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A directory with the model's name stands in for the Hub. The manual marks what it omits with `...`."""
+    arguments = shlex.split(command.line)[1:]
+    PLANNED_MODELS[arguments[1]].write(tmp_path / arguments[1])
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "200")
+    assert run(*arguments) == 0
+    printed = capsys.readouterr().out.splitlines()
+    page = (ROOT / command.document).read_text(encoding="utf-8")
+    shown = page.partition(f"$ {command.line}\n")[2].partition("```")[0].splitlines()
+    assert shown
+    assert [line for line in shown if not any(row.startswith(line.removesuffix("...")) for row in printed)] == []

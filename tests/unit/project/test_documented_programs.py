@@ -75,7 +75,7 @@ def test_serve_accepts_the_settings(line: str, tmp_path: Path, clean_environment
     (tmp_path / "model").symlink_to(BUNDLED_MODEL)
     (tmp_path / "elastic-daemon.toml").write_text("survive_losses = 2\n")
     clean_environment.chdir(tmp_path)
-    words = [word for word in shlex.split(line) if not word.startswith("VLLM_")]
+    words = shlex.split(line[line.index("elastic-daemon serve") :])
     assert run(*words[1:], "--print-config") == 0
 
 
