@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.documents import ROOT
 
-COMMIT, VERSION = "544f4df", "0.1.0"
+COMMIT, VERSION = "18bd18ea", "0.2.0"
 
 
 def source_environment(directory):

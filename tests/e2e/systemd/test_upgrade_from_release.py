@@ -1,4 +1,4 @@
-"""`systemctl restart` of a running 0.1.0 daemon after this version has been installed."""
+"""`systemctl restart` of a running daemon of the last release, after this version has been installed."""
 
 import pytest
 
