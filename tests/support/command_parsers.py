@@ -55,5 +55,12 @@ VLLM_FLAGS = {
     "--data-parallel-size-local",
     "--data-parallel-start-rank",
     "--headless",
+    "--kv-offloading-size",
+    "--kv-transfer-config",
+    "--limit-mm-per-prompt",
+    "--max-num-seqs",
+    "--no-enable-prefix-caching",
+    "--speculative-config",
+    "--tensor-parallel-size",
 }
 """The vLLM flags that examples use."""

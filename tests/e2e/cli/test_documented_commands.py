@@ -60,6 +60,7 @@ class Shell:
             (r"/run/elastic-daemon", str(self._cluster.runtime_dir)),
             (r"/etc/", f"{self.home}/"),
             (r"=…", "=key"),
+            (r"--streams 4 --tokens 400", SMALL_DRILL),
             (r"scale 6", "scale 4"),
             (r"--streams 32( --tokens 500 --at 2s)?", lambda found: SMALL_DRILL + (" --at 0.1s" if found[1] else "")),
             (r"drill( --url \S+)?$", r"\g<0> --tokens 60"),

@@ -172,7 +172,7 @@ def test_commands_use_their_own_flags(path: Path) -> None:
     commands = subcommands(make_parser())
     for line in code_lines(path):
         if match := re.match(r"(?:\S*/|\$ )?elastic-daemon ([a-z][a-z-]*)", line):
-            allowed = flags_doc.flags_of(commands[match[1]]) | (VLLM_FLAGS_IN_PROSE if match[1] == "serve" else set())
+            allowed = flags_doc.flags_of(commands[match[1]]) | (VLLM_FLAGS if match[1] == "serve" else set())
             assert set(FLAG.findall(line.partition("#")[0])) <= allowed, line
 
 

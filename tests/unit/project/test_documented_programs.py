@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from tests.support.certificates import write_self_signed
 from tests.support.command_parsers import all_commands
 from tests.support.documented_commands import (
     BENCH_SMOKE_ARGS,
@@ -72,6 +73,9 @@ def test_install_and_uninstall(line: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("line", matching(SERVE_COMMAND))
 def test_serve_accepts_the_settings(line: str, tmp_path: Path, clean_environment: pytest.MonkeyPatch) -> None:
+    write_self_signed(tmp_path)
+    for name in ("api-keys", "admin-key"):
+        (tmp_path / name).write_text(f"secret-{name}\n")
     (tmp_path / "model").symlink_to(BUNDLED_MODEL)
     (tmp_path / "elastic-daemon.toml").write_text("survive_losses = 2\n")
     clean_environment.chdir(tmp_path)

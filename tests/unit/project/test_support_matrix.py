@@ -1,11 +1,12 @@
 """The support matrix is complete, and every result in it has evidence that exists."""
 
 import re
+import shlex
 
 import pytest
 
 from scripts.support_matrix_doc import CELL_STATES, MANUAL_RUN, SECTIONS, STATUSES, has_run, load_rows, render
-from tests.support.documented_commands import BENCH_COMMAND, BENCH_SMOKE_ARGS
+from tests.support.documented_commands import BENCH_COMMAND, import_bench
 from tests.support.documents import ROOT
 
 ROWS = load_rows()
@@ -47,7 +48,11 @@ def test_a_simulation_is_never_gpu_evidence(row):
 
 @each_row
 def test_evidence_exists(row):
-    """The arguments of benchmark commands are checked with all other documented commands."""
     for item in {*row.evidence, *row.simulated_evidence, *row.gpu_evidence} - {MANUAL_RUN}:
         bench = re.match(BENCH_COMMAND, item)
-        assert bench["module"] in BENCH_SMOKE_ARGS if bench else (ROOT / item).is_file(), item
+        if not bench:
+            assert (ROOT / item).is_file(), item
+        elif arguments := shlex.split(item)[3:]:
+            import_bench(bench["module"]).make_parser().parse_args(arguments)
+        else:
+            assert import_bench(bench["module"]).main, item
