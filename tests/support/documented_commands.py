@@ -78,7 +78,6 @@ DEPLOYMENT_COMMANDS = (
     "elastic-daemon drill --url http://127.0.0.1:8000 --json > drill.json",
     "elastic-watchdog simulate xid --gpu 2 --code 79",
     "elastic-watchdog simulate flap --gpu 1 --period 4",
-    "elastic-watchdog simulate hang --gpu 1",
     "elastic-watchdog simulate hang --gpu GPU-1c5bf4a2-...",
     "elastic-watchdog simulate lose --gpu 2",
     "elastic-watchdog simulate replace --gpu 2",
