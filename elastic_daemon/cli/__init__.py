@@ -14,13 +14,12 @@ from elastic_daemon.errors import ElasticError, explain_import_errors, require_o
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from elastic_daemon.cli.entrypoint import Bootstrap
 
 SERVICE_COMMANDS = ("serve", "agent")
 
 
-def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> None:
-    """Run a command and exit with its status. With `begin`, `serve` calls that instead of starting a master process."""
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run a command and exit with its status."""
     try:
         require_own_watchdog()
         with explain_import_errors():
@@ -32,7 +31,7 @@ def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> N
         sys.exit(error.exit_code)
     except KeyboardInterrupt:
         sys.exit(130)
-    entrypoint.main(argv, begin)
+    entrypoint.main(argv)
 
 
 def _set_up_process() -> None:

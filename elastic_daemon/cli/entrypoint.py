@@ -6,39 +6,26 @@ Commands are imported on use, because `serve` and `agent` import most of the dae
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING
-
-import structlog
 
 from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.commands.config import show_config
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query, parse_serve_argv, show_help
 from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
-from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
 from elastic_daemon.concurrency import exit_process
 from elastic_daemon.errors import ConfigError, ElasticError, explain_import_errors
-from elastic_daemon.node.processes.startup import reserve_title_space
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.resolve import add_config_locations
-from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
-from elastic_daemon.telemetry.logs import configure_logging
 from watchdog.system.completion import generate_completion
 from watchdog.system.joined_flags import describe_joined_flag
 from watchdog.system.terminal import escape_unencodable_output, print_error
 
-if TYPE_CHECKING:
-    from elastic_daemon.head.master.process import SupervisorResources
-
-Bootstrap = Callable[[Settings, Mapping[str, str]], "SupervisorResources | int"]
-"""Takes the settings and environment. Returns the resources for a supervisor in this process, or an exit status."""
+ServeFunction = Callable[[SettingsSources], int]
 
 MISSING_COMMAND_HELP = """\
 elastic-daemon: a command is required. To get started:
@@ -56,8 +43,8 @@ HEAD_ONLY_SETTINGS = frozenset(
 VLLM_FLAG_COMMANDS = ("serve", "config")
 
 
-def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> None:
-    """Run a command and exit with its status. With `begin`, `serve` calls that instead of starting a master process."""
+def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) -> None:
+    """Run a command and exit with its status. `serve` replaces `run_serve`, in a daemon that is already running."""
     escape_unencodable_output()
     parser = make_parser()
     argv = list(sys.argv[1:] if argv is None else argv)
@@ -71,7 +58,7 @@ def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> N
                 sys.stderr.write(MISSING_COMMAND_HELP)
                 code = 2
             elif argv[0] in VLLM_FLAG_COMMANDS:
-                code = _run_serve_or_config(parser, argv, begin)
+                code = _run_serve_or_config(parser, argv, serve)
             else:
                 code = _run_command(parser, parser.parse_args(argv))
                 sys.stdout.flush()
@@ -112,7 +99,7 @@ def _run_command(parser: argparse.ArgumentParser, args: argparse.Namespace) -> i
     return {"status": run_status, "events": run_events, **OPERATION_COMMANDS}[args.command](args)
 
 
-def _run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], bootstrap: Bootstrap | None) -> int:
+def _run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], serve: ServeFunction | None) -> int:
     """Run one of the two commands that also accept vLLM's flags."""
     command, *words = argv
     own_flags = daemon_flags(parser, command)
@@ -129,57 +116,19 @@ def _run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], boots
             sources = replace(_build_sources(args, multinode.other_flags), consumed_flags=multinode_flags())
         loaded = sources.load()
     except ConfigError:
-        if not show_only and bootstrap is None:
+        if not show_only and serve is None:
             _drain_previous_daemon()
         raise
     if multinode is not None and multinode.is_worker:
         if not show_only:
             return run_worker_node(multinode, args)
     elif (index := parsed.model_candidate) is not None and "model" not in loaded.explicit:
-        return _run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]], bootstrap)
-    if not show_only:
-        return run_serve(sources, bootstrap)
-    return show_config(loaded, as_json="json" in args)
+        return _run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]], serve)
+    if show_only:
+        return show_config(loaded, as_json="json" in args)
+    from elastic_daemon.cli.commands.serve import run_serve
 
-
-def run_serve(sources: SettingsSources, bootstrap: Bootstrap | None = None) -> int:
-    """Run the daemon on the head node: the systemd shim, the master process and the supervisor all return from here."""
-    from elastic_daemon.cli.commands.file_digests import digest_referenced_files
-    from elastic_daemon.head.master.systemd_shim import find_service_context, run_shim
-
-    reserve_title_space()
-    service = find_service_context(sources.environ) if bootstrap is None else None
-    loaded = sources.load()
-    settings = loaded.settings
-    prepare_process(settings.runtime_dir)
-    export_log_settings(settings)
-    shim_link = None
-    if service is not None:
-        configure_logging(settings.log_level)
-        # A reload can neither revoke a CA nor change the hosts key, so changes to these files need a full restart too.
-        trusted = (str(path) for path in (settings.ssl_ca_certs, settings.hosts_key) if path)
-        link_or_status = run_shim(service, sources.environ, digest_referenced_files((*settings.vllm_flags, *trusted)))
-        if isinstance(link_or_status, int):  # in the shim, after the service has stopped
-            return link_or_status
-        shim_link = link_or_status
-    from elastic_daemon.cli.commands.serve import run_master
-    from elastic_daemon.head.supervisor.process import run_supervisor
-
-    configure_logging()
-    log = structlog.get_logger("elastic_daemon")
-    for warning in loaded.exposed_key_warnings:
-        log.warning("key_exposed", reason=warning)
-    for warning in loaded.ambiguities:
-        log.warning("setting_ambiguous", reason=warning)
-    for label in loaded.quoted_keys:
-        log.warning("key_in_quotes", reason=f"{label}: the surrounding quotes count as part of the key; remove them")
-    resources = (bootstrap or partial(run_master, shim_link=shim_link))(settings, sources.environ)
-    if isinstance(resources, int):  # in the master process, after a supervisor has stopped the daemon
-        return resources
-    try:
-        return asyncio.run(run_supervisor(resources, settings, sources))
-    except ConfigError as error:
-        raise ConfigError(add_config_locations(str(error), loaded.explicit)) from error
+    return (serve or run_serve)(sources)
 
 
 def run_worker_node(multinode: MultiNodeArgs, args: argparse.Namespace) -> int:

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from elastic_daemon import __version__
+from elastic_daemon.cli.commands.serve import run_successor
 from elastic_daemon.cli.entrypoint import main
 from elastic_daemon.errors import StartError
 from elastic_daemon.head.master.process import SupervisorResources
@@ -33,7 +34,7 @@ from watchdog.system.linux import die_with_parent, pidfd_open
 from watchdog.system.sd_notify import NotifyConfig
 
 
-def take_over(handoff: HandoffState, settings: Settings, *_: object) -> SupervisorResources:
+def take_over(handoff: HandoffState, settings: Settings) -> SupervisorResources:
     """Report readiness to the master process and wait until the old supervisor has exited. Raises StartError."""
     from elastic_daemon.head.supervisor.fingerprint import find_incompatibility
 
@@ -69,4 +70,4 @@ if __name__ == "__main__":
     inherited = HandoffState.from_json(sys.argv[1])
     die_with_parent(inherited.master_pid)
     set_process_title("next supervisor")
-    main(sys.argv[2:], partial(take_over, inherited))
+    main(sys.argv[2:], partial(run_successor, partial(take_over, inherited)))

@@ -16,15 +16,20 @@ import os
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import structlog
 from tenacity import AsyncRetrying, RetryCallState, retry_if_exception_type, wait_exponential
 
+from elastic_daemon.cluster.proxy_child import ProxyChild, ignore_control_signals
 from elastic_daemon.cluster.relay import ConnectionActivity, StreamPair, accept_forever, relay, wait_readable
-from elastic_daemon.cluster.supervised_child import SupervisedChild, fork_child
 from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S
+from elastic_daemon.node.processes.exit_status import log_child_event
+from elastic_daemon.node.processes.fork import fork
+from elastic_daemon.node.processes.launcher import reap_orphans
 from watchdog.system import linux
+from watchdog.system.child import Exited
 
 log = structlog.get_logger(__name__)
 
@@ -80,13 +85,8 @@ class ClientProxyPool:
         Call this before the process has threads or connections.
         """
         queue, pool_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-
-        def run_parent() -> None:
-            queue.close()
-            self._supervise_workers(pool_end)
-
         with pool_end, contextlib.suppress(OSError):  # if the fork fails, `submit` finds the queue closed
-            fork_child("carriers", run_parent)
+            fork("client proxy pool", partial(self._supervise_workers, pool_end), close=[queue])
         self._queue = queue
 
     async def submit(self, connection: socket.socket) -> None:
@@ -120,17 +120,18 @@ class ClientProxyPool:
 
     def _supervise_workers(self, queue: socket.socket) -> None:
         """Keep the workers running until each has seen the end of the queue."""
+        ignore_control_signals()
         linux.wait_readable(queue)
         count = min(MAX_PROXY_WORKERS, max(1, len(os.sched_getaffinity(0)) // CPUS_PER_PROXY_WORKER))
-        workers = [SupervisedChild("carrier", HANG_TIMEOUT_S) for _ in range(count)]
-        while workers := [worker for worker in workers if not worker.is_done]:
-            for worker in workers:
-                if not worker.pid:
-                    with contextlib.suppress(OSError):  # retried in the next iteration
-                        worker.start(lambda: self._run_worker(queue))
+        workers = {ProxyChild("client proxy", partial(self._run_worker, queue), HANG_TIMEOUT_S) for _ in range(count)}
+        while workers:
+            for worker in tuple(workers):
+                if (event := worker.poll()) == Exited(0):
+                    workers.remove(worker)
+                else:
+                    log_child_event("carrier", event)
+            reap_orphans({worker.pid for worker in workers})
             time.sleep(4 * POLL_INTERVAL_S)
-            for worker in workers:
-                worker.poll(time.monotonic())
 
     async def _run_worker(self, queue: socket.socket) -> None:
         """Take one connection at a time, so that a busy worker leaves the next one to the others."""

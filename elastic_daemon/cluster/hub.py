@@ -11,7 +11,7 @@ import os
 import resource
 import socket
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from elastic_daemon.cluster.client_proxy import CLIENT_OPEN_TIMEOUT_S, ClientProxyPool
+from elastic_daemon.cluster.proxy_child import ProxyChild
 from elastic_daemon.cluster.relay import (
     ConnectionActivity,
     StreamPair,
@@ -29,7 +30,6 @@ from elastic_daemon.cluster.relay import (
     relay,
     wait_readable,
 )
-from elastic_daemon.cluster.supervised_child import SupervisedChild
 from elastic_daemon.controller.nodes.head_failover import HeadInfo
 from elastic_daemon.node.runtime.directory import STORE_FILE
 from elastic_daemon.wire.codec import encode
@@ -167,30 +167,12 @@ class NodeListener:
     interface: str  # the network interface for collectives between nodes
 
 
-class HubProcess:
-    """The master process's handle on the hub, which restarts it after a crash or hang."""
+def make_hub_child(node_listener: NodeListener, public_address: Address, runtime_dir: Callable[[], Path]) -> ProxyChild:
+    """Return the hub as a child. Each process calls `runtime_dir`, because the path can change."""
 
-    def __init__(self, node_listener: NodeListener, public_address: Address) -> None:
-        self._node_listener = node_listener
-        self._public_address = public_address
-        self._process = SupervisedChild("hub", HUB_HANG_TIMEOUT_S)
+    def prepare() -> Awaitable[None]:
+        hub = Hub(runtime_dir(), node_listener.context, public_address)
+        hub.proxy_pool.start()
+        return hub.serve(node_listener.listener)
 
-    @property
-    def pid(self) -> int:
-        """The hub's pid, or 0 if it is not running."""
-        return self._process.pid
-
-    def start(self, runtime_dir: Path) -> None:
-        """Fork the hub. Raises OSError."""
-        hub = Hub(runtime_dir, self._node_listener.context, self._public_address)
-        self._process.start(lambda: hub.serve(self._node_listener.listener), setup=hub.proxy_pool.start)
-
-    def poll(self, runtime_dir: Path, now: float) -> None:
-        """Restart the hub if needed. Call this at least every HANG_POLL_INTERVAL_S."""
-        self._process.poll(now)
-        if not self.pid:
-            with contextlib.suppress(OSError):  # out of memory or processes; the next poll retries
-                self.start(runtime_dir)
-
-    def kill(self) -> None:
-        self._process.kill()
+    return ProxyChild("hub", prepare, HUB_HANG_TIMEOUT_S)

@@ -7,10 +7,13 @@ import pickle
 import signal
 import traceback
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from functools import partial
+from typing import TypeVar
 
 from elastic_daemon.errors import ElasticError
-from watchdog.system.linux import die_with_parent, wait_readable
+from elastic_daemon.node.processes.exit_status import describe_returncode
+from elastic_daemon.node.processes.fork import fork
+from watchdog.system.linux import wait_readable
 
 T = TypeVar("T")
 
@@ -24,9 +27,7 @@ def run_in_fork(fn: Callable[[], T], description: str, on_poll: Callable[[], Non
     raising.
     """
     reader, writer = os.pipe()
-    parent = os.getpid()
-    if (pid := os.fork()) == 0:
-        _child_main(fn, parent, writer)
+    process = fork(None, partial(_reply_with_result, fn, writer))
     os.close(writer)
     try:
         with os.fdopen(reader, "rb") as pipe:
@@ -34,12 +35,12 @@ def run_in_fork(fn: Callable[[], T], description: str, on_poll: Callable[[], Non
                 on_poll()
             reply = pipe.read()
     except BaseException:
-        os.kill(pid, signal.SIGKILL)
+        process.send_signal(signal.SIGKILL)
         raise
     finally:
-        _, status = os.waitpid(pid, 0)
+        returncode = process.wait()
     if not reply:
-        raise RuntimeError(f"the process that {description} exited with status {status}")
+        raise RuntimeError(f"the process that {description} ended: {describe_returncode(returncode)}")
     result: T
     result, error = pickle.loads(reply)
     if error is not None:
@@ -47,16 +48,12 @@ def run_in_fork(fn: Callable[[], T], description: str, on_poll: Callable[[], Non
     return result
 
 
-def _child_main(fn: Callable[[], object], parent_pid: int, write_fd: int) -> NoReturn:
+def _reply_with_result(fn: Callable[[], object], write_fd: int) -> None:
     try:
-        die_with_parent(parent_pid)
-        try:
-            reply = pickle.dumps((fn(), None))
-        except ElasticError as error:
-            reply = pickle.dumps((None, error))
-        except BaseException:
-            reply = pickle.dumps((None, RuntimeError(traceback.format_exc())))
-        with os.fdopen(write_fd, "wb") as pipe:
-            pipe.write(reply)
-    finally:
-        os._exit(0)
+        reply = pickle.dumps((fn(), None))
+    except ElasticError as error:
+        reply = pickle.dumps((None, error))
+    except BaseException:
+        reply = pickle.dumps((None, RuntimeError(traceback.format_exc())))
+    with os.fdopen(write_fd, "wb") as pipe:
+        pipe.write(reply)

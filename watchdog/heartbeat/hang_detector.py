@@ -24,9 +24,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from watchdog.heartbeat.layout import Collective, Granularity, PageSnapshot, Phase, ProcessState, counter_diff
-from watchdog.heartbeat.progress import IntervalPolicy, ObserverClock, ProgressTracker, RankTrack, SilenceLimits
+from watchdog.heartbeat.progress import IntervalPolicy, ProgressTracker, RankTrack, SilenceLimits
 from watchdog.heartbeat.straggler import StragglerDetector, StragglerPolicy
 from watchdog.nccl import NCCL_PEER_ERRORS
+from watchdog.system.observer_clock import ObserverClock
 
 MAX_OBSERVATION_GAP_S = 3 * 0.1  # three polling periods; a longer gap only counts for this much
 COLLECTIVES_PER_ALLOWANCE = 8  # in the layers that an allowance covers; a CUDA graph enters all of its own at once

@@ -15,10 +15,10 @@ import struct
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from watchdog.system.child import Child, RestartPolicy
 from watchdog.system.linux import wait_writable
 
 RELAY_SOCKETS_ENV = "ELASTIC_OUTPUT"
@@ -31,7 +31,7 @@ SEND_BUFFER_BYTES = 1 << 20
 """Kernel buffer for times when the relay gets no CPU; unprivileged processes get less. A larger buffer would block
 writers for longer, because they wake up only when three quarters of it have been read."""
 
-RELAY_RESTART_INTERVAL_S = 10.0
+RELAY_POLICY = RestartPolicy(backoff_s=(0.0, 10.0), window_s=20.0, spawn_retry_s=10.0)
 RELAY_EXIT_TIMEOUT_S = 30.0  # the relay exits sooner, even if its output is not read, unless it gets no CPU
 
 RELAY_ENV_PREFIXES = ("ELASTIC_LOG_FORMAT", "LANG", "LC_", "LD_", "PYTHON")
@@ -114,20 +114,22 @@ class _RelayProcess:
         self._restart_thread: threading.Thread | None = None
         self._routes = routes
         self._owner_pid = os.getpid()
-        self._start()
+        self._child = Child(self._spawn, RELAY_POLICY, self._spawn())
 
     def restart_if_dead(self) -> None:
         """Restart the relay if it was killed; output waits in the sockets meanwhile. This does nothing in a fork."""
         if os.getpid() != self._owner_pid or (self._restart_thread is not None and self._restart_thread.is_alive()):
             return
-        if self._process.poll() is not None and time.monotonic() - self._started_at > RELAY_RESTART_INTERVAL_S:
-            if self._restart_in_thread:
-                thread = threading.Thread(target=self._restart, name="log-relay", daemon=True)
-                with contextlib.suppress(RuntimeError):  # if no thread can start, neither can a process
-                    thread.start()
-                    self._restart_thread = thread
-            else:
-                self._restart()
+        self._child.check()
+        if not self._child.is_start_due:
+            return
+        if self._restart_in_thread:
+            thread = threading.Thread(target=self._child.start, name="log-relay", daemon=True)
+            with contextlib.suppress(RuntimeError):  # if no thread can start, neither can a process
+                thread.start()
+                self._restart_thread = thread
+        else:
+            self._child.start()
 
     def stop(self) -> None:
         """Flush all output and wait for the relay to exit. Later writes are lost. A fork only flushes."""
@@ -138,19 +140,14 @@ class _RelayProcess:
             route.source.shutdown(socket.SHUT_RD)
         if self._restart_thread is not None:
             self._restart_thread.join(RELAY_EXIT_TIMEOUT_S)
-        try:
-            self._process.wait(RELAY_EXIT_TIMEOUT_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
+        if (process := self._child.process) is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(RELAY_EXIT_TIMEOUT_S)
+        self._child.stop()
 
-    def _restart(self) -> None:
-        with contextlib.suppress(OSError):
-            self._start()
-
-    def _start(self) -> None:
-        self._started_at = time.monotonic()
+    def _spawn(self) -> subprocess.Popen[bytes]:
         pairs = [(route.source.fileno(), route.target) for route in self._routes]
-        self._process = subprocess.Popen(
+        return subprocess.Popen(
             [sys.executable, "-m", "watchdog.log_relay", *(f"{source}:{target}" for source, target in pairs)],
             pass_fds=[fd for pair in pairs for fd in pair],
             stdin=subprocess.DEVNULL,

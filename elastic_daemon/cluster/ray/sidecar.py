@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 
 from pydantic import BaseModel
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.master.process import Sidecar
 from elastic_daemon.settings.early_flags import peek_flag
 from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings
+from watchdog.system.child import Child, RestartPolicy
+
+SIDECAR_POLICY = RestartPolicy(backoff_s=(0.0, 5.0), window_s=10.0, spawn_retry_s=5.0)
 
 
 class AgentPoolConfig(BaseModel, frozen=True):
@@ -59,7 +64,7 @@ class AgentPoolConfig(BaseModel, frozen=True):
         return f"{self.units_per_node} free {self.resource}s{accelerator}"
 
 
-def make_ray_sidecar(settings: Settings) -> Sidecar | None:
+def make_ray_sidecar(settings: Settings) -> Child[subprocess.Popen[bytes]] | None:
     """Return the sidecar that starts agents on Ray, if one is configured. Raises ConfigError."""
     if settings.agents is None:
         return None
@@ -71,4 +76,5 @@ def make_ray_sidecar(settings: Settings) -> Sidecar | None:
 
     config = AgentPoolConfig.from_settings(settings)
     CertificateAuthority(config.key_path)  # fails early if the key cannot sign certificates
-    return Sidecar("elastic_daemon.cluster.ray", (config.model_dump_json(),))
+    command = (sys.executable, "-m", "elastic_daemon.cluster.ray", str(os.getpid()), config.model_dump_json())
+    return Child(lambda: subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True), SIDECAR_POLICY)

@@ -13,7 +13,6 @@ import selectors
 import signal
 import socket
 import struct
-import traceback
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -21,8 +20,8 @@ from typing import Any
 import structlog
 
 from elastic_daemon.frontend.sandbox.process import serve_jobs
-from elastic_daemon.node.processes.startup import set_process_title
-from watchdog.system.linux import die_with_parent, pidfd_open
+from elastic_daemon.node.processes.fork import fork
+from watchdog.system.linux import pidfd_open
 
 log = structlog.get_logger(__name__)
 
@@ -39,33 +38,15 @@ def start_zygote(
     """
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
 
-    def run() -> int:
+    def run() -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a draining API server still needs its sandboxes
         state = make_state()
         gc.freeze()
         _Zygote(theirs, state, cache_bytes).run()
-        return 0
 
     with theirs:
-        _fork("sandbox zygote", run, (ours, *inherited))
+        fork("sandbox zygote", run, close=(ours, *inherited))
     return ours
-
-
-def _fork(title: str, run: Callable[[], int], inherited: Iterable[Any]) -> int:
-    parent = os.getpid()
-    if pid := os.fork():
-        return pid
-    status = 1
-    try:
-        die_with_parent(parent)
-        for file in inherited:
-            file.close()
-        set_process_title(title)
-        status = run()
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        os._exit(status)
 
 
 @dataclass(frozen=True)
@@ -103,7 +84,7 @@ class _Zygote:
             try:
                 jobs, status = sockets  # the kernel drops descriptors beyond the limit
                 others = [key.data.status for key in self._selector.get_map().values() if key.data]
-                pid = _fork("sandbox", lambda: self._serve(jobs), (self._requests, status, *others))
+                pid = fork("sandbox", lambda: self._serve(jobs), close=(self._requests, status, *others)).pid
             except (OSError, ValueError) as error:
                 log.warning("sandbox_not_forked", error=str(error))
                 return

@@ -7,38 +7,38 @@ supervisor, and the supervisor's notifications to systemd, which accepts them fr
 
 from __future__ import annotations
 
-import contextlib
 import faulthandler
 import gc
-import math
 import os
 import select
 import signal
 import socket
 import subprocess
-import sys
 import time
-from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 import structlog
 
-from elastic_daemon.cluster.hub import HubProcess, NodeListener
+from elastic_daemon.cluster.hub import NodeListener, make_hub_child
 from elastic_daemon.head.master.packets import receive_packet, try_send
 from elastic_daemon.head.master.shim_link import ShimLink, ShimRequest
+from elastic_daemon.head.master.signal_pipe import SignalPipe
 from elastic_daemon.head.master.upgrade import HandoffState, Successor
 from elastic_daemon.node.kv_pool.directory import PoolDirectory
-from elastic_daemon.node.processes.exit_status import describe_wait_status
+from elastic_daemon.node.processes.exit_status import describe_returncode, log_child_event
+from elastic_daemon.node.processes.fork import CONTROL_SIGNALS, ForkedProcess, block_control_signals, fork
 from elastic_daemon.node.processes.launcher import ZygoteHandle, ZygoteProcess, become_subreaper, reap_orphans
-from elastic_daemon.node.processes.startup import disable_core_dumps, set_process_title
+from elastic_daemon.node.processes.startup import disable_core_dumps
 from elastic_daemon.node.runtime.directory import RuntimeDir, RuntimePaths
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
-from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.master_messages import (
     FROM_SUPERVISOR,
     CheckRuntimeDir,
     DaemonExiting,
+    FromMaster,
     Notify,
     ReplaceSupervisor,
     RuntimeDirStatus,
@@ -48,67 +48,30 @@ from elastic_daemon.wire.master_messages import (
     UpgradeRejected,
     UsePlainPath,
 )
-from watchdog.system import linux, output
-from watchdog.system.linux import die_with_parent, wait_readable
+from watchdog.system import output
+from watchdog.system.child import Child, Exited, Hung, NotStarted, RestartPolicy
 from watchdog.system.sd_notify import NotifyConfig, NotifySocket
 from watchdog.system.stop_signals import STOP_SIGNALS, take_deferred_stop_signal
 
 log = structlog.get_logger(__name__)
 
-FORWARDED_SIGNALS: Final = (*STOP_SIGNALS, signal.SIGHUP)
+FORWARDED_SIGNALS: Final = CONTROL_SIGNALS
 POLL_INTERVAL_S: Final = 0.5
-SIDECAR_RESTART_INTERVAL_S: Final = 5.0
 
-SUPERVISOR_HANG_TIMEOUT_S: Final = 10.0
-"""A supervisor that sends no heartbeat for this long is replaced."""
-
-STACK_DUMP_GRACE_S: Final = 1.0
-"""The time between requesting a hung supervisor's stacks and killing it."""
-
-MAX_FAILED_TAKEOVERS: Final = 5
-"""The daemon exits when more than this many supervisors in a row die before taking over."""
-
-TAKEOVER_BACKOFF_S: Final = 1.5
-"""The time from the second such start to the third. It then doubles, so that a resource shortage can pass."""
+SUPERVISOR_POLICY: Final = RestartPolicy(
+    backoff_s=(0.0, 1.5, 3.0, 6.0, 12.0),
+    gives_up=True,
+    hang_timeout_s=10.0,
+    dump_signal=signal.SIGABRT,
+    dump_grace_s=1.0,
+)
+"""Only supervisors that die before taking over count as failures. The backoff lets a resource shortage pass."""
 
 EXIT_INTERNAL_ERROR: Final = 70
 """The exit status of a supervisor that hit a bug and must be replaced (EX_SOFTWARE in sysexits.h)."""
 
 STEP_DOWN_TIMEOUT_S: Final = 5.0
 """How long a supervisor may keep running once its successor is ready."""
-
-
-class Sidecar:
-    """An auxiliary program that is restarted when it exits. Its first argument is the pid that it must die with."""
-
-    def __init__(self, module: str, arguments: Sequence[str]) -> None:
-        self._command = (sys.executable, "-m", module, str(os.getpid()), *arguments)
-        self._name = module.rpartition(".")[2]
-        self._process: subprocess.Popen[bytes] | None = None
-        self._started_at = -math.inf
-
-    @property
-    def pid(self) -> int:
-        """The pid, or 0 while the program is not running."""
-        return 0 if self._process is None else self._process.pid
-
-    def poll(self) -> None:
-        """Start or restart the program if needed. Call this periodically, from the process that created it."""
-        if self._process is not None and (status := self._process.poll()) is not None:
-            log.warning("child_exited", program=self._name, status=status)
-            self._process = None
-        if self._process is None and time.monotonic() - self._started_at > SIDECAR_RESTART_INTERVAL_S:
-            self._started_at = time.monotonic()
-            try:
-                self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, start_new_session=True)
-            except OSError as error:  # a temporary shortage of memory or pids
-                log.warning("child_not_started", program=self._name, reason=error.strerror)
-
-    def stop(self) -> None:
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-            self._process = None
 
 
 class SupervisorResources(NamedTuple):
@@ -134,24 +97,28 @@ class SupervisorResources(NamedTuple):
 class Master:
     def __init__(
         self,
+        run_supervisor: Callable[[SupervisorResources], int],
         runtime: RuntimeDir,
         listeners: tuple[socket.socket, ...],
+        *,
         node_listener: NodeListener | None = None,
         environ: Mapping[str, str] | None = None,
-        sidecar: Sidecar | None = None,
+        agent_pool: Child[subprocess.Popen[bytes]] | None = None,
         shim: ShimLink | None = None,
         gpuless: bool = False,
         kv_pool: bool = False,
     ) -> None:
         """Initialize the runtime directory, or raise StartError, and start the zygote.
 
-        `listeners` are the public sockets, and `node_listener` accepts worker nodes. `environ` is this process's
-        initial environment. `sidecar` runs until the daemon begins to stop. `gpuless` is as for `ZygoteProcess`.
-        `kv_pool` is whether to provide the directory of the KV pool.
+        Each forked supervisor calls `run_supervisor`, with `FORWARDED_SIGNALS` blocked. `listeners` are the public
+        sockets, and `node_listener` accepts worker nodes. `environ` is this process's initial environment.
+        `agent_pool` runs until the daemon begins to stop. `gpuless` is as for `ZygoteProcess`. `kv_pool` is whether to
+        provide the directory of the KV pool.
         """
-        self._pid = os.getpid()
+        self._run_supervisor = run_supervisor
         self._runtime = runtime
         self._listeners = listeners
+        self._environ = environ or {}
         self._fence = runtime.initialize()
         self._kv_pool_dir = PoolDirectory(runtime, wanted=kv_pool)
         self._snapshot_record = SharedRecord()
@@ -162,97 +129,117 @@ class Master:
         become_subreaper()
         interface = None if node_listener is None else node_listener.interface
         self._zygote = ZygoteProcess(listeners, interface, runtime.scratch, gpuless)
-        self._environ = environ or {}
-        self._sidecar = sidecar
-        self._hub = None if node_listener is None else HubProcess(node_listener, listeners[0].getsockname()[:2])
-        self._generation = self._failed_takeovers = 0
-        self._last_heartbeat_at = 0.0
+        self._supervisor = Child(self._spawn_supervisor, SUPERVISOR_POLICY)
+        self._auxiliaries: dict[str, Child[Any]] = {}
+        if node_listener is not None:
+            public_address = listeners[0].getsockname()[:2]
+            self._auxiliaries["hub"] = make_hub_child(node_listener, public_address, lambda: runtime.stable_path)
+        if agent_pool is not None:
+            self._auxiliaries["agent_pool"] = agent_pool
+        self._link: socket.socket | None = None
+        self._generation = 0
+        self._inherited_snapshot: bytes | None = None  # a supervisor has taken over once it has saved another
         self._exiting = False
         self._successor: Successor | None = None
         self._step_down_deadline: float | None = None
         self._stop_signal: signal.Signals | None = None
-        self._signal_reader, self._signal_writer = socket.socketpair()
-        self._signal_writer.setblocking(False)
-        self._original_handlers = {number: signal.getsignal(number) for number in FORWARDED_SIGNALS}
+        self._unsent_signals: list[signal.Signals] = []
+        self._signals = SignalPipe((*FORWARDED_SIGNALS, signal.SIGCHLD))  # SIGCHLD only ends `_wait`
 
-    def run(self) -> SupervisorResources | int:
-        """Run supervisors until the daemon exits, and return its status. In each fork, return the resources instead."""
-        signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
-        for number in FORWARDED_SIGNALS:
-            signal.signal(number, lambda *_: None)
+    def run(self) -> int:
+        """Run supervisors until the daemon exits, and return its status."""
         if take_deferred_stop_signal() is not None:
             log.info("stopped", code=0, reason="stopped while starting")
             return self._shut_down(0)
         self._kv_pool_dir.ensure()
         gc.collect()
         gc.freeze()  # or each new supervisor would scan all modules for garbage in the middle of a failover
-        if self._hub is not None:
-            self._hub.start(self._runtime.stable_path)
-        while True:
-            snapshot = self._snapshot_record.read()  # read first: the next supervisor may overwrite it at once
-            self._runtime.release_stale_sockets()
-            if (successor := self._activate_successor()) is not None:
-                supervisor_pid, link = successor.pid, successor.link
-            else:
-                if (forked := self._fork_with_retry(serving=snapshot is not None)) is None:
-                    return self._shut_down(1)
-                supervisor_pid, link = forked
-                if supervisor_pid == 0:
-                    return self._become_supervisor(link)
-            if self._stop_signal is not None:  # the previous supervisor died while stopping
-                os.kill(supervisor_pid, self._stop_signal)
-            started_at = time.monotonic()
-            with link:
-                status = self._monitor_supervisor(supervisor_pid, link)
-            self._failed_takeovers = 0 if self._snapshot_record.read() != snapshot else self._failed_takeovers + 1
-            if (code := self._decide_exit_code(status)) is not None:
-                return self._shut_down(code)
-            self._generation += 1
-            if self._failed_takeovers > 1 and self._stop_signal is None:
-                # A signal cuts the backoff short, and stays queued for the next supervisor.
-                retry_at = started_at + TAKEOVER_BACKOFF_S * 2 ** (self._failed_takeovers - 2)
-                wait_readable(self._signal_reader, max(0.0, retry_at - time.monotonic()))
+        self._poll_auxiliaries()
+        while (code := self._poll_supervisor()) is None:
+            self._forward_signals()
+            self._receive_messages()
+            self._poll_shim()
+            self._poll_successor()
+            self._check_runtime_dir()
+            output.ensure_relay_running()
+            self._poll_auxiliaries()
+            reap_orphans(self._known_pids)
+            self._wait()
+        return self._shut_down(code)
 
-    def _fork_with_retry(self, serving: bool) -> tuple[int, socket.socket] | None:
-        """Retry `_fork_supervisor` while the daemon is `serving` and no stop is requested; otherwise return None.
-
-        The shortage that killed a supervisor may also prevent the next fork.
-        """
-        logged = False
-        while True:
-            try:
-                return _fork_supervisor()
-            except OSError as error:
-                if not logged:
-                    log.error("supervisor_not_started", reason=error.strerror)
-                logged = True
-            signals = self._signal_reader.recv(64) if wait_readable(self._signal_reader, POLL_INTERVAL_S) else b""
-            shim_request = None if self._shim is None else self._shim.poll(serving=False)
-            if not serving or self._stop_signal or shim_request or any(number in STOP_SIGNALS for number in signals):
-                return None
-            reap_orphans(self._known_pids)  # zombies count against the pid limit
+    def _wait(self) -> None:
+        """Wait for a signal, a message or a child's exit, but no longer than the next step is due."""
+        poller = select.poll()
+        for source in (self._signals, self._link, self._shim):
+            if source is not None:
+                poller.register(source, select.POLLIN)
+        children = (self._supervisor, *self._auxiliaries.values())
+        poller.poll(1000 * min(POLL_INTERVAL_S, *(child.next_poll_s for child in children)))
+        for number in self._signals.read():
+            if number in FORWARDED_SIGNALS:
+                self._queue_signal(number)
 
     @property
     def _known_pids(self) -> set[int]:
-        """The children, other than the supervisor, that their own handles reap."""
-        children = (self._zygote, self._successor, self._sidecar, self._hub)
+        """The children that their own handles reap."""
+        successor = None if self._successor is None else self._successor.process
+        children = (self._zygote, self._supervisor, successor, *self._auxiliaries.values())
         return {child.pid for child in children if child is not None}
 
-    def _become_supervisor(self, link: socket.socket) -> SupervisorResources:
-        """Set up a forked supervisor. Signals stay blocked until it has installed its handlers."""
-        die_with_parent(self._pid)
+    @property
+    def _has_snapshot(self) -> bool:
+        """Whether there is anything that another supervisor could take over."""
+        return self._snapshot_record.read() is not None
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._exiting or self._stop_signal is not None
+
+    @property
+    def _is_ready_notified(self) -> bool:
+        """Whether systemd knows that the daemon serves, provided that it has ever served."""
+        return self._shim is None or self._shim.ready
+
+    def _poll_supervisor(self) -> int | None:
+        """Start, watch or replace the supervisor. Return the daemon's exit status once there is no replacement."""
+        supervisor = self._supervisor
+        if self._exiting:
+            supervisor.heartbeat()  # its control loop has ended
+        # A signal cuts the backoff short.
+        match supervisor.start() if supervisor.process is None and self._unsent_signals else supervisor.poll():
+            case NotStarted() as event:
+                log_child_event("supervisor", event)
+                if self._is_stopping or not self._has_snapshot:
+                    return 1
+            case Hung():
+                log.error("supervisor_silent", seconds=round(supervisor.silent_s, 1))
+            case Exited(returncode):
+                code = self._on_supervisor_exit(returncode)
+                return self._poll_supervisor() if code is None else code
+        return None
+
+    def _spawn_supervisor(self) -> ForkedProcess:
+        """Activate the successor if one is ready, and otherwise fork a supervisor. Raise OSError."""
+        self._inherited_snapshot = self._snapshot_record.read()  # read first: the supervisor may overwrite it at once
+        self._runtime.release_stale_sockets()
+        if self._successor is not None and self._successor.activate():
+            process, self._link = self._successor.process, self._successor.link
+            self._successor = self._step_down_deadline = None
+            return process
+        self._cancel_upgrade()
+        master_end, supervisor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with master_end, supervisor_end, block_control_signals():
+            masters_own = (master_end, self._signals, *(() if self._shim is None else (self._shim,)))
+            process = fork("supervisor", partial(self._supervise, supervisor_end), close=masters_own, run_atexit=True)
+            self._link = socket.socket(fileno=master_end.detach())
+        return process
+
+    def _supervise(self, link: socket.socket) -> int:
+        """Run a supervisor, in a fork."""
         faulthandler.enable()
         disable_core_dumps()
-        signal.set_wakeup_fd(-1)
-        self._signal_reader.close()
-        self._signal_writer.close()
-        if self._shim is not None:
-            self._shim.close()
-        for number, handler in self._original_handlers.items():
-            signal.signal(number, handler)
         os.setpgid(0, 0)  # so that a terminal's signals arrive only once, through the master process
-        set_process_title("supervisor")
-        return SupervisorResources(
+        resources = SupervisorResources(
             self._runtime,
             self._fence,
             self._listeners,
@@ -265,61 +252,97 @@ class Master:
             self._generation,
             self._is_ready_notified,
         )
+        return self._run_supervisor(resources)
 
-    @property
-    def _is_stopping(self) -> bool:
-        return self._exiting or self._stop_signal is not None
+    def _on_supervisor_exit(self, returncode: int) -> int | None:
+        """Return the daemon's exit status, or None if another supervisor takes over."""
+        self._receive_messages()
+        self._close_link()
+        if returncode >= 0 and returncode != EXIT_INTERNAL_ERROR:
+            return returncode
+        if self._exiting:
+            return 1
+        self._generation += 1
+        if self._stop_signal is not None and self._stop_signal not in self._unsent_signals:
+            self._queue_signal(self._stop_signal)
+        if self._snapshot_record.read() != self._inherited_snapshot:
+            self._supervisor.reset_backoff()
+        if self._successor is not None and isinstance(self._successor.reply, SuccessorReady):
+            log.info("upgraded", version=self._successor.reply.version)
+            self._supervisor.reset_backoff()
+            return None
+        self._cancel_upgrade()
+        replaced = self._has_snapshot and self._supervisor.restart_delay_s is not None
+        log.error("supervisor_died", status=describe_returncode(returncode), replaced=replaced)
+        return None if replaced else 1
 
-    @property
-    def _is_ready_notified(self) -> bool:
-        """Whether systemd knows that the daemon serves, provided that it has ever served."""
-        return self._shim is None or self._shim.ready
+    def _queue_signal(self, number: signal.Signals) -> None:
+        self._unsent_signals.append(number)
+        if number in STOP_SIGNALS:
+            self._stop_signal = number
 
-    def _monitor_supervisor(self, supervisor_pid: int, link: socket.socket) -> int:
-        """Serve the supervisor until it exits, and return its wait status."""
-        pidfd = linux.pidfd_open(supervisor_pid)
-        poller = select.poll()
-        shim_fds = () if self._shim is None else (self._shim.fileno(),)
-        for fd in (pidfd, link.fileno(), self._signal_reader.fileno(), *shim_fds):
-            poller.register(fd, select.POLLIN)
-        self._last_heartbeat_at = polled_at = time.monotonic()
-        aborted_at: float | None = None
-        try:
-            while True:
-                ready = {fd for fd, _ in poller.poll(POLL_INTERVAL_S * 1000)}
-                now = time.monotonic()
-                # Time during which this process was stalled too does not count as silence.
-                self._last_heartbeat_at += max(0.0, now - polled_at - 2 * POLL_INTERVAL_S)
-                polled_at = now
-                if self._signal_reader.fileno() in ready:
-                    self._forward_signals(self._signal_reader.recv(64), supervisor_pid)
-                if link.fileno() in ready and not self._receive_messages(link):
-                    poller.unregister(link.fileno())
-                self._poll_shim(supervisor_pid, link)
-                self._check_runtime_dir(link)
-                output.ensure_relay_running()
-                if self._hub is not None:
-                    self._hub.poll(self._runtime.stable_path, now)
-                self._poll_sidecar()
-                reap_orphans({supervisor_pid, *self._known_pids})
-                self._poll_successor(supervisor_pid, link)
-                if pidfd in ready:
-                    return os.waitpid(supervisor_pid, 0)[1]
-                if self._exiting:
-                    continue
-                if aborted_at is None and now - self._last_heartbeat_at > SUPERVISOR_HANG_TIMEOUT_S:
-                    log.error("supervisor_silent", seconds=round(now - self._last_heartbeat_at, 1))
-                    os.kill(supervisor_pid, signal.SIGABRT)  # dumps its stacks
-                    aborted_at = now
-                elif aborted_at is not None and now - aborted_at > STACK_DUMP_GRACE_S:
-                    os.kill(supervisor_pid, signal.SIGKILL)
-        finally:
-            os.close(pidfd)
+    def _forward_signals(self) -> None:
+        while self._supervisor.process is not None and self._unsent_signals:
+            self._supervisor.send_signal(self._unsent_signals.pop(0))
+
+    def _send(self, message: FromMaster) -> None:
+        if self._link is not None:
+            try_send(self._link, message)
+
+    def _close_link(self) -> None:
+        if self._link is not None:
+            self._link.close()
+            self._link = None
+
+    def _receive_messages(self) -> None:
+        while self._link is not None and (packet := receive_packet(self._link)) is not None:
+            if packet:
+                self._supervisor.heartbeat()
+                self._on_message(packet)
+            else:
+                self._close_link()
+
+    def _on_message(self, packet: bytes) -> None:
+        match FROM_SUPERVISOR.decode(packet):
+            case Notify(fields):
+                self._notify_socket.send(**fields)
+            case UsePlainPath():
+                self._runtime.use_plain_path()
+                self._kv_pool_dir.close()
+                if hub := self._auxiliaries.get("hub"):
+                    hub.send_signal(signal.SIGKILL)  # it restarts with the plain path
+            case CheckRuntimeDir():
+                self._check_runtime_dir(requested=True)
+            case DaemonExiting():
+                self._exiting = True
+            case StartUpgrade(fingerprint) if self._successor is None:
+                try:
+                    self._start_successor(fingerprint)
+                except OSError as error:  # a temporary shortage of memory or pids
+                    self._send(UpgradeRejected(f"the new supervisor cannot be started: {error.strerror}"))
+            case UpgradeRejected(reason) if self._shim is not None:
+                self._shim.reject_upgrade(reason)
+            case SteppedDown() if self._step_down_deadline is not None:
+                self._step_down_deadline = time.monotonic()
+
+    def _poll_shim(self) -> None:
+        if self._shim is None:
+            return
+        is_supervised = self._supervisor.process is not None
+        match self._shim.poll(serving=is_supervised and self._has_snapshot and not self._is_stopping):
+            case ShimRequest.RENEW if self._is_stopping:
+                self._shim.reject_upgrade("the daemon is stopping")
+            case ShimRequest.RENEW if not is_supervised:
+                self._shim.reject_upgrade("no supervisor is running")
+            case ShimRequest.RENEW:
+                self._send(ReplaceSupervisor())
+            case ShimRequest.STOP:
+                signal.raise_signal(signal.SIGTERM)
 
     def _start_successor(self, fingerprint: str) -> None:
         master_end, successor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         handoff = HandoffState(
-            self._pid,
+            os.getpid(),
             str(self._runtime.path),
             str(self._runtime.stable_path),
             self._runtime.error,
@@ -337,120 +360,47 @@ class Master:
             fingerprint,
             tuple(listener.fileno() for listener in self._listeners[1:]),
         )
-        ignored = [number for number, handler in self._original_handlers.items() if handler is signal.SIG_IGN]
         with successor_end:
-            self._successor = Successor(handoff, master_end, self._environ, ignored, FORWARDED_SIGNALS)
+            self._successor = Successor(handoff, master_end, self._environ, close=[self._signals])
 
-    def _poll_successor(self, supervisor_pid: int, link: socket.socket) -> None:
+    def _poll_successor(self) -> None:
         """Forward the successor's reply to the supervisor, and kill the supervisor once it has stepped down."""
         if self._successor is None:
             return
         if self._is_stopping:  # do not kill the supervisor in the middle of a shutdown
-            self._successor.kill()
-            self._successor = self._step_down_deadline = None
+            self._cancel_upgrade()
         elif self._step_down_deadline is not None:
             if time.monotonic() >= self._step_down_deadline:
-                os.kill(supervisor_pid, signal.SIGKILL)
+                self._supervisor.send_signal(signal.SIGKILL)
         elif (reply := self._successor.poll()) is not None:
-            try_send(link, reply)
+            self._send(reply)
             if isinstance(reply, SuccessorReady):
                 self._step_down_deadline = time.monotonic() + STEP_DOWN_TIMEOUT_S
             else:
-                self._successor.kill()
-                self._successor = None
+                self._cancel_upgrade()
 
-    def _activate_successor(self) -> Successor | None:
-        """Activate and return the successor, if one is ready."""
-        successor, self._successor, self._step_down_deadline = self._successor, None, None
-        if successor is None or successor.activate():
-            return successor
-        successor.kill()
-        return None
+    def _cancel_upgrade(self) -> None:
+        if self._successor is not None:
+            self._successor.kill()
+        self._successor = self._step_down_deadline = None
 
-    def _poll_shim(self, supervisor_pid: int, link: socket.socket) -> None:
-        if self._shim is None:
-            return
-        match self._shim.poll(serving=not self._is_stopping and self._snapshot_record.read() is not None):
-            case ShimRequest.RENEW if self._is_stopping:
-                self._shim.reject_upgrade("the daemon is stopping")
-            case ShimRequest.RENEW:
-                with contextlib.suppress(OSError):  # the supervisor has just exited, and is replaced anyway
-                    link.send(encode(ReplaceSupervisor()))
-            case ShimRequest.STOP:
-                self._forward_signals(bytes([signal.SIGTERM]), supervisor_pid)
-
-    def _poll_sidecar(self) -> None:
-        if self._sidecar is None:
-            return
-        if self._is_stopping:
-            self._sidecar.stop()
-        else:
-            self._sidecar.poll()
-
-    def _forward_signals(self, signals: bytes, supervisor_pid: int) -> None:
-        for number in signals:
-            if number in FORWARDED_SIGNALS:
-                os.kill(supervisor_pid, number)
-            if number in STOP_SIGNALS:
-                self._stop_signal = signal.Signals(number)
-
-    def _receive_messages(self, link: socket.socket) -> bool:
-        """Handle the supervisor's pending messages. Return False if it has closed the link."""
-        while packet := receive_packet(link):
-            self._last_heartbeat_at = time.monotonic()
-            self._on_message(packet, link)
-        return packet is None
-
-    def _on_message(self, packet: bytes, link: socket.socket) -> None:
-        match FROM_SUPERVISOR.decode(packet):
-            case Notify(fields):
-                self._notify_socket.send(**fields)
-            case UsePlainPath():
-                self._runtime.use_plain_path()
-                self._kv_pool_dir.close()
-                if self._hub is not None:
-                    self._hub.kill()  # it restarts with the plain path
-            case CheckRuntimeDir():
-                self._check_runtime_dir(link, requested=True)
-            case DaemonExiting():
-                self._exiting = True
-            case StartUpgrade(fingerprint) if self._successor is None:
-                try:
-                    self._start_successor(fingerprint)
-                except OSError as error:  # a temporary shortage of memory or pids
-                    link.send(encode(UpgradeRejected(f"the new supervisor cannot be started: {error.strerror}")))
-            case UpgradeRejected(reason) if self._shim is not None:
-                self._shim.reject_upgrade(reason)
-            case SteppedDown() if self._step_down_deadline is not None:
-                self._step_down_deadline = time.monotonic()
-
-    def _check_runtime_dir(self, link: socket.socket, *, requested: bool = False) -> None:
+    def _check_runtime_dir(self, *, requested: bool = False) -> None:
         previous_error = self._runtime.error
         moved = self._runtime.check(None if requested else time.monotonic())
         self._kv_pool_dir.ensure()
         if requested or moved or self._runtime.error != previous_error:
-            try_send(link, RuntimeDirStatus(moved, self._runtime.error))
+            self._send(RuntimeDirStatus(moved, self._runtime.error))
 
-    def _decide_exit_code(self, status: int) -> int | None:
-        """Return the daemon's exit status after a supervisor's exit, or None if another supervisor takes over."""
-        if os.WIFEXITED(status) and os.WEXITSTATUS(status) != EXIT_INTERNAL_ERROR:
-            return os.WEXITSTATUS(status)
-        if self._exiting:
-            return 1
-        if self._successor is not None and isinstance(self._successor.reply, SuccessorReady):
-            log.info("upgraded", version=self._successor.reply.version)
-            return None
-        given_up = self._snapshot_record.read() is None or self._failed_takeovers > MAX_FAILED_TAKEOVERS
-        log.error("supervisor_died", status=describe_wait_status(status), replaced=not given_up)
-        return 1 if given_up else None
+    def _poll_auxiliaries(self) -> None:
+        if self._is_stopping and (agent_pool := self._auxiliaries.get("agent_pool")):
+            agent_pool.stop()
+        for name, child in self._auxiliaries.items():
+            log_child_event(name, child.poll())
 
     def _shut_down(self, code: int) -> int:
-        if self._successor is not None:
-            self._successor.kill()
-        if self._sidecar is not None:
-            self._sidecar.stop()
-        if self._hub is not None:
-            self._hub.kill()
+        self._cancel_upgrade()
+        for child in self._auxiliaries.values():
+            child.stop()
         self._zygote.kill()
         reap_orphans(set())
         self._kv_pool_dir.close()
@@ -460,17 +410,3 @@ class Master:
         if self._shim is not None:
             self._shim.report_exit(code)
         return code
-
-
-def _fork_supervisor() -> tuple[int, socket.socket]:
-    """Fork a supervisor. Return its pid (0 in the child) and this process's end of their link. Raise OSError."""
-    master_end, supervisor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with master_end, supervisor_end:
-        signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
-        pid = -1
-        try:
-            pid = os.fork()
-        finally:
-            if pid:
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
-        return pid, socket.socket(fileno=(master_end if pid else supervisor_end).detach())

@@ -14,7 +14,7 @@ import select
 import signal
 import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -23,9 +23,10 @@ import structlog
 
 from elastic_daemon.head.master.packets import receive_packet, try_send
 from elastic_daemon.head.master.shim_link import MASTER_SOCKET_NAME, ShimLink
+from elastic_daemon.head.master.signal_pipe import SignalPipe
 from elastic_daemon.head.master.systemd_unit import EXEC_PROPERTIES, SystemdUnit, find_own_unit
+from elastic_daemon.node.processes.fork import CONTROL_SIGNALS, fork
 from elastic_daemon.node.processes.installed_code import installed_versions
-from elastic_daemon.node.processes.startup import set_process_title
 from elastic_daemon.wire.codec import InvalidMessage
 from elastic_daemon.wire.control_server import get_peer_credentials
 from elastic_daemon.wire.master_messages import MAX_PACKET_BYTES, Notify, UpgradeRejected
@@ -54,7 +55,6 @@ VOLATILE_ENV_VARS: Final = frozenset(
 )
 """Variables that differ between starts."""
 
-FORWARDED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 REPLY_TIMEOUT_S: Final = 3.0
 CLEANUP_TIMEOUT_S: Final = 10.0
 """How long a killed daemon's processes may take to exit."""
@@ -74,12 +74,14 @@ def find_service_context(environ: Mapping[str, str]) -> ServiceContext | None:
     return ServiceContext(unit, Path(directory)) if unit is not None and unit.has_kill_mode_process else None
 
 
-def run_shim(context: ServiceContext, environ: Mapping[str, str], files: Mapping[str, str]) -> ShimLink | int:
-    """Run the shim and return its exit status. In a newly forked master process, return the link to the shim.
+def run_shim(
+    context: ServiceContext, environ: Mapping[str, str], files: Mapping[str, str], run_master: Callable[[ShimLink], int]
+) -> int:
+    """Run the shim and return its exit status. Unless a running daemon can be kept, a fork calls `run_master`.
 
     `files` becomes `LaunchEnvironment.files`.
     """
-    return _Shim(context, environ, files).run()
+    return _Shim(context, environ, files).run(run_master)
 
 
 def stop_detached_daemon(context: ServiceContext, environ: Mapping[str, str]) -> None:
@@ -95,41 +97,42 @@ class _Shim:
         self._launch_env = replace(capture_launch_env(context.unit, environ), files=dict(files))
         self._supervision = NotifyConfig.pop_from_env()
         self._notify_socket = NotifySocket(self._supervision.address)
-        self._signal_reader, self._signal_writer = socket.socketpair()
-        self._signal_writer.setblocking(False)
+        self._signals = SignalPipe(CONTROL_SIGNALS)
 
-    def run(self) -> ShimLink | int:
-        signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
-        original_handlers = {number: signal.signal(number, lambda *_: None) for number in FORWARDED_SIGNALS}
+    def run(self, run_master: Callable[[ShimLink], int]) -> int:
         if (deferred := take_deferred_stop_signal()) is not None:
             signal.raise_signal(deferred)
-        if (connection := _connect_to_master(self._directory)) is not None:
-            with connection:
-                master_pid = get_peer_credentials(connection).pid
-                if (reason := self._check_launch_env(connection)) is None:
-                    try_send(connection, RenewSupervisor())
-                    if isinstance(result := self._relay(connection, master_pid), int):
-                        return result
-                    reason = result
-                log.warning("restart_in_full", reason=reason)
-                self.stop_master(connection, master_pid)
+        if (status := self._resume_detached_daemon()) is not None:
+            return status
         self._unit.kill_leftovers(CLEANUP_TIMEOUT_S)
+        return self._start_daemon(run_master)
+
+    def _resume_detached_daemon(self) -> int | None:
+        """Relay for a running daemon, and return our exit status. Return None if there is none, or it had to stop."""
+        if (connection := _connect_to_master(self._directory)) is None:
+            return None
+        with connection:
+            master_pid = get_peer_credentials(connection).pid
+            if (reason := self._check_launch_env(connection)) is None:
+                try_send(connection, RenewSupervisor())
+                if isinstance(result := self._relay(connection, master_pid), int):
+                    return result
+                reason = result
+            log.warning("restart_in_full", reason=reason)
+            self.stop_master(connection, master_pid)
+        return None
+
+    def _start_daemon(self, run_master: Callable[[ShimLink], int]) -> int:
+        """Fork the master process and relay for it. Return our exit status."""
         shim_end, master_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)  # until the fork has its own handlers
-        master_pid = os.fork()
-        if master_pid == 0:
-            for sock in (shim_end, self._signal_reader, self._signal_writer):
-                sock.close()
-            signal.set_wakeup_fd(-1)
-            for number, handler in original_handlers.items():
-                signal.signal(number, handler)
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            set_process_title("master")
-            return ShimLink(master_end, self._supervision, self._unit, self._directory, self._launch_env)
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        master_end.close()
+
+        def run() -> int:
+            return run_master(ShimLink(master_end, self._supervision, self._unit, self._directory, self._launch_env))
+
+        with master_end:
+            master = fork("master", run, close=(shim_end, self._signals), outlives_parent=True, run_atexit=True)
         with shim_end:
-            result = self._relay(shim_end, master_pid)
+            result = self._relay(shim_end, master.pid)
         assert isinstance(result, int), "only a daemon that was already running rejects an upgrade"
         return result
 
@@ -183,13 +186,12 @@ class _Shim:
         except ProcessLookupError:
             return
         poller = select.poll()
-        for source in (pidfd, connection.fileno(), self._signal_reader.fileno()):
+        for source in (pidfd, connection.fileno(), self._signals.fileno()):
             poller.register(source, select.POLLIN)
         try:
             while True:
                 ready = {fd for fd, _ in poller.poll()}
-                if self._signal_reader.fileno() in ready:
-                    yield from map(signal.Signals, self._signal_reader.recv(64))
+                yield from self._signals.read()
                 while packet := receive_packet(connection):
                     with contextlib.suppress(InvalidMessage):
                         yield TO_SHIM.decode(packet)

@@ -12,11 +12,13 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Final
 
 from elastic_daemon.head.master.packets import receive_packet, try_send
+from elastic_daemon.node.processes.fork import Closable, block_control_signals, fork
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.master_messages import (
     FROM_SUPERVISOR,
@@ -73,25 +75,14 @@ class Successor:
     """The master process's handle to a successor."""
 
     def __init__(
-        self,
-        handoff: HandoffState,
-        link: socket.socket,
-        environ: Mapping[str, str],
-        ignored_signals: Sequence[int],
-        blocked_signals: Sequence[int],
+        self, handoff: HandoffState, link: socket.socket, environ: Mapping[str, str], close: Iterable[Closable] = ()
     ) -> None:
         """Start the successor, or raise OSError. `environ` is the master process's initial environment."""
         self.link = link
         self.reply: SuccessorReady | UpgradeRejected | None = None
         self._started_at = time.monotonic()
-        command = [sys.executable, "-m", SUCCESSOR_MODULE, handoff.to_json(), *sys.argv[1:]]
-        signal.pthread_sigmask(signal.SIG_BLOCK, blocked_signals)
-        try:
-            self.pid = os.fork()
-            if self.pid == 0:
-                _exec_successor(command, handoff, ignored_signals, successor_environment(environ))
-        finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked_signals)
+        with block_control_signals():  # until the successor has installed its handlers
+            self.process = fork(None, partial(_exec_successor, handoff, successor_environment(environ)), close=close)
 
     def poll(self) -> SuccessorReady | UpgradeRejected | None:
         """Return the successor's reply, or None while it is still starting."""
@@ -113,8 +104,8 @@ class Successor:
         return isinstance(self.reply, SuccessorReady) and try_send(self.link, ActivateSuccessor())
 
     def kill(self) -> None:
-        os.kill(self.pid, signal.SIGKILL)
-        os.waitpid(self.pid, 0)
+        self.process.send_signal(signal.SIGKILL)
+        self.process.wait()
         self.link.close()
 
 
@@ -137,19 +128,11 @@ def _restore_cwd() -> UpgradeRejected | None:
     return None
 
 
-def _exec_successor(
-    command: list[str], handoff: HandoffState, ignored_signals: Sequence[int], env: Mapping[str, str]
-) -> None:
-    """Exec the successor in a fork. Signals stay blocked until it has installed its handlers."""
-    try:
-        os.setpgid(0, 0)
-        if (rejection := _restore_cwd()) is not None:
-            os.write(handoff.link_fd, encode(rejection))
-            return
-        for descriptor in handoff.fds:
-            os.set_inheritable(descriptor, True)
-        for number in ignored_signals:
-            signal.signal(number, signal.SIG_IGN)
-        os.execve(command[0], command, env)
-    finally:
-        os._exit(127)
+def _exec_successor(handoff: HandoffState, env: Mapping[str, str]) -> int:
+    os.setpgid(0, 0)
+    if (rejection := _restore_cwd()) is not None:
+        os.write(handoff.link_fd, encode(rejection))
+        return 1
+    for descriptor in handoff.fds:
+        os.set_inheritable(descriptor, True)
+    os.execve(sys.executable, [sys.executable, "-m", SUCCESSOR_MODULE, handoff.to_json(), *sys.argv[1:]], env)

@@ -5,7 +5,7 @@ Such a process sends heartbeats from its event loop. Nothing else would reveal a
 
 from __future__ import annotations
 
-from watchdog.heartbeat.progress import ObserverClock
+from watchdog.system.observer_clock import ObserverClock
 
 HANG_TIMEOUT_S = 60.0
 """The timeout for a process with clients. It is long because a kill cuts off responses that might still resume."""

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import structlog
 
+from watchdog.system.child import ChildEvent, Exited, Hung, NotStarted
+
 log = structlog.get_logger(__name__)
 
 EXTERNAL_EXIT_REASONS = ("killed by SIGKILL", "killed by SIGTERM", "exited with 0", "already reaped")
@@ -38,9 +40,22 @@ def may_be_caused_by_request(exit_reason: str) -> bool:
 
 
 def describe_wait_status(status: int) -> str:
-    if os.WIFSIGNALED(status):
-        return f"killed by {signal_name(os.WTERMSIG(status))}"
-    return f"exited with {os.WEXITSTATUS(status)}"
+    return describe_returncode(-os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status))
+
+
+def describe_returncode(returncode: int) -> str:
+    return f"killed by {signal_name(-returncode)}" if returncode < 0 else f"exited with {returncode}"
+
+
+def log_child_event(name: str, event: ChildEvent | None) -> None:
+    """Log the failure of an auxiliary process as `NAME_not_started`, `NAME_hung` or `NAME_died`."""
+    match event:
+        case NotStarted(error, repeated=False):
+            log.error(f"{name}_not_started", reason=error.strerror)
+        case Hung(timeout_s):
+            log.error(f"{name}_hung", seconds=timeout_s)
+        case Exited(returncode):
+            log.error(f"{name}_died", status=describe_returncode(returncode))
 
 
 def read_exit_reason(pid: int) -> str | None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from elastic_daemon.head.master.process import SUPERVISOR_HANG_TIMEOUT_S
+from elastic_daemon.head.master.process import SUPERVISOR_POLICY
 from tests.chaos.worker_node import WorkerNode, require_namespaces
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
 from tests.support.certificates import make_hosts_key
@@ -32,7 +32,7 @@ def test_node_and_link_faults_are_invisible_to_clients(tmp_path: Path, socket_di
         listen = ("--hosts-listen", f"{other.head_address}:{PORT}", "--hosts-key", str(key), "--local-ranks", "2")
         listen += ("--survive-hosts", "1")
         late = threading.Timer(
-            SUPERVISOR_HANG_TIMEOUT_S + 1, other.start, (PORT,)
+            SUPERVISOR_POLICY.hang_timeout_s + 1, other.start, (PORT,)
         )  # waiting for a node must not look like a hung supervisor
         late.start()
         with Cluster(socket_dir / "run", "--data-parallel-size", "4", *listen, env={"ELASTIC_RESTORE": "auto"}) as one:

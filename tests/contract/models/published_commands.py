@@ -77,7 +77,7 @@ class Published:
         """Return the head node's settings, with the models under `directory`. Raises ConfigError."""
         taken: list[SettingsSources] = []
 
-        def take(sources: SettingsSources, _: object) -> int:
+        def take(sources: SettingsSources) -> int:
             taken.append(sources)
             return 0
 
@@ -85,10 +85,10 @@ class Published:
         if directory is not None:
             flags = [word.replace(name, str(directory / name)) for word in flags for name in (_named(word),)]
         stderr = io.StringIO()
-        with mock.patch.object(entrypoint, "run_serve", take), redirect_stderr(stderr):
+        with redirect_stderr(stderr):
             try:
                 key = ("--hosts-key", "hosts.pem") if self._has_hosts else ()
-                entrypoint.main(["serve", *flags, *key])
+                entrypoint.main(["serve", *flags, *key], take)
             except SystemExit as exited:
                 if exited.code:
                     raise ConfigError(stderr.getvalue()) from exited

@@ -26,7 +26,6 @@ from tests.support.documents import ROOT
 from watchdog.simulator.simulator import state_path
 from watchdog.simulator.state_file import HEADER, LAYOUT_VERSION, MAGIC
 from watchdog.status import STATUS_WRITE_INTERVAL_S, read_status
-from watchdog.system import linux
 
 pytestmark = pytest.mark.contract
 
@@ -214,19 +213,15 @@ async def test_hung_start_blocks_neither_the_loop_nor_close(runtime_dir: Path, m
         await until(entered.is_set, "a start")
         await process.close()
         resume.set()
-    await until(lambda: started[0].returncode == -signal.SIGKILL, "the late process to be killed")
+    await until(lambda: started[0].poll() == -signal.SIGKILL, "the late process to be killed")
 
 
-async def test_watchdog_without_a_pidfd_is_killed_and_replaced(runtime_dir: Path, monkeypatch) -> None:
-    untracked = []
-
-    def refuse(pid: int) -> int:
-        untracked.append(pid)
+async def test_failed_start_is_reported_and_retried(runtime_dir: Path, monkeypatch) -> None:
+    def refuse(*_: object, **__: object) -> None:
         monkeypatch.undo()
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    monkeypatch.setattr(linux, "pidfd_open", refuse)
+    monkeypatch.setattr(subprocess, "Popen", refuse)
     async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):
-        await until(lambda: process.pid, "a new watchdog")
-        await until(lambda: not proc.alive(untracked), "the exit of the first")
+        await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat")
         assert os.strerror(errno.EMFILE) in events.since(0)[0]["reason"]

@@ -68,12 +68,12 @@ def test_external_lb_with_one_server_per_rank(tmp_path: Path, socket_dir: Path) 
             cluster.wait_for(lambda: len(cluster.active()) == 3, 60)
 
             # Rank traffic of a worker node must not depend on the process that proxies its clients.
-            carriers = cluster.find_processes("carrier")
-            assert carriers
-            for pid in carriers:
+            proxies = cluster.find_processes("client proxy")
+            assert proxies
+            for pid in proxies:
                 os.kill(pid, signal.SIGSTOP)
             assert_correct_output(cluster)
-            for pid in carriers:
+            for pid in proxies:
                 os.kill(pid, signal.SIGCONT)
             assert not cluster.events("host_lost")
 

@@ -7,9 +7,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from elastic_daemon.cli import entrypoint
+from elastic_daemon.cli.commands import serve
 from elastic_daemon.cli.commands.file_digests import digest_referenced_files
-from elastic_daemon.head.master import systemd_shim
 
 
 @pytest.fixture
@@ -87,13 +86,13 @@ def test_path_with_space(flags, lora_flags):
 @pytest.mark.parametrize("setting", ["ssl_ca_certs", "hosts_key"])
 def test_ca_and_hosts_key_files_are_digested(monkeypatch, tmp_path, setting):
     for name in ("reserve_title_space", "prepare_process", "export_log_settings", "configure_logging"):
-        monkeypatch.setattr(entrypoint, name, Mock())
-    monkeypatch.setattr(systemd_shim, "find_service_context", Mock())
-    monkeypatch.setattr(systemd_shim, "run_shim", run_shim := Mock(return_value=0))
+        monkeypatch.setattr(serve, name, Mock())
+    monkeypatch.setattr(serve, "find_service_context", Mock())
+    monkeypatch.setattr(serve, "run_shim", run_shim := Mock(return_value=0))
     file, sources = tmp_path / "trusted.pem", Mock()
     sources.load().settings = Mock(vllm_flags=(), **{"ssl_ca_certs": None, "hosts_key": None, setting: file})
     for contents in ("one", "another"):
         file.write_text(contents)
-        entrypoint.run_serve(sources)
-    before, after = (call.args[-1] for call in run_shim.call_args_list)
+        serve.run_serve(sources)
+    before, after = (call.args[2] for call in run_shim.call_args_list)
     assert before[str(file)] != after[str(file)]

@@ -131,7 +131,7 @@ def serve(clean_environment, tmp_path):
     """Run `serve` without starting anything. Return a head node's sources, or a worker node's role."""
     calls = []
     clean_environment.chdir(tmp_path)
-    clean_environment.setattr(entrypoint, "run_serve", lambda sources, _: calls.append(sources) or 0)
+    clean_environment.setattr("elastic_daemon.cli.commands.serve.run_serve", lambda sources: calls.append(sources) or 0)
     clean_environment.setattr(entrypoint, "run_worker_node", lambda multinode, _: calls.append(multinode) or 0)
 
     def start(line, **environ):

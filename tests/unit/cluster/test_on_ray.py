@@ -20,13 +20,12 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.cli.commands import serve
 from elastic_daemon.cluster.ray import agent_monitor, sidecar
 from elastic_daemon.cluster.ray.agent_dir import AgentDir, ProcessId, has_agent
 from elastic_daemon.cluster.ray.certificates import CertificateAuthority, create_key_and_csr
 from elastic_daemon.cluster.tls import load_client_context, load_server_context
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.master import process as master
+from elastic_daemon.head.master.startup import create_master
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from tests.e2e.service_manager import wait_until
@@ -96,7 +95,7 @@ def test_missing_ray_names_the_extra_to_install(key: Path, socket_dir: Path, mon
         flags["hosts_listen"] = f"127.0.0.1:{free.getsockname()[1]}"
     settings = SettingsSources({**flags, "runtime_dir": str(socket_dir / "run")}, environ={}).load().settings
     with pytest.raises(ConfigError, match=r"elastic-ep-daemon\[ray\]"):
-        serve.run_master(settings, {})
+        create_master(settings, {}, lambda _: 0)
 
 
 @pytest.fixture
@@ -217,16 +216,3 @@ def test_directory_accessible_to_others_is_refused(tmp_path: Path, monkeypatch: 
     path.chmod(0o755)
     with pytest.raises(PermissionError, match=path.name):
         AgentDir.for_head("10.0.0.1:7700")
-
-
-def test_sidecar_is_restarted_until_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(master, "SIDECAR_RESTART_INTERVAL_S", 0.0)
-    sidecar = master.Sidecar("keyword", ())  # exits immediately
-    sidecar.poll()
-    first = sidecar.pid
-    deadline = time.monotonic() + 20
-    while sidecar.pid in (0, first) and time.monotonic() < deadline:
-        sidecar.poll()
-    assert sidecar.pid not in (0, first)
-    sidecar.stop()
-    assert sidecar.pid == 0

@@ -16,7 +16,7 @@ PACKAGE = ROOT / "elastic_daemon"
 
 LAYERS = (
     {"cli", "node/zygote"},
-    {"head/supervisor", "frontend", "rank", "cluster/ray"},
+    {"head/supervisor", "frontend", "rank"},
     {"head/master", "patches/*"},
     {"cluster", "vllm_compat"},
     {"node"},

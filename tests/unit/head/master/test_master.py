@@ -16,6 +16,7 @@ pytestmark = pytest.mark.long
 
 PROGRAM = """
 import os, signal, socket, subprocess, sys, time
+from dataclasses import replace
 from pathlib import Path
 from elastic_daemon.head.master import process as master
 from elastic_daemon.node.runtime.directory import RuntimeDir
@@ -33,12 +34,12 @@ class Sleeper:
         self._process.kill()
         self._process.wait()
 
-def failing_successor(*_):
+def failing_successor(*_, **__):
     raise BlockingIOError(11, "too many processes")
 
 class ReadySuccessor:
-    def __init__(self, handoff, link, *_):
-        self.pid, self.link, self.reply = 0, link, SuccessorReady("2")
+    def __init__(self, handoff, link, *_, **__):
+        self.process, self.link, self.reply = None, link, SuccessorReady("2")
     def poll(self):
         return self.reply
     def activate(self):
@@ -49,16 +50,18 @@ class ReadySuccessor:
 master.ZygoteProcess = Sleeper
 master.Successor = ReadySuccessor if "SUCCESSOR_IS_READY" in os.environ else failing_successor
 master.STEP_DOWN_TIMEOUT_S = 1.0
-master.TAKEOVER_BACKOFF_S = 0.1
-master.SUPERVISOR_HANG_TIMEOUT_S = 3.0
+master.SUPERVISOR_POLICY = replace(master.SUPERVISOR_POLICY, backoff_s=(0.0, 0.1, 0.2, 0.4, 0.8), hang_timeout_s=3.0)
+
+def run_supervisor(resources):
+    send = lambda message: resources.master_link.send(encode(message))
+    generation, record = resources.generation, resources.snapshot_record
+    print("generation", generation, (record.read() or b"").decode(), flush=True)
+    exec(sys.argv[2], globals() | locals())
+    return 0
+
 configure_logging()
 with socket.create_server(("127.0.0.1", 0)) as listener:
-    resources = master.Master(RuntimeDir(Path(sys.argv[1])), (listener,)).run()
-    if isinstance(resources, int):
-        sys.exit(resources)
-send = lambda message: resources.master_link.send(encode(message))
-generation, record = resources.generation, resources.snapshot_record
-print("generation", generation, (record.read() or b"").decode(), flush=True)
+    sys.exit(master.Master(run_supervisor, RuntimeDir(Path(sys.argv[1])), (listener,)).run())
 """
 
 
@@ -66,7 +69,7 @@ def run(
     runtime_dir: Path, supervisor: str, during: Callable[[subprocess.Popen[str]], None] | None = None, prelude: str = ""
 ) -> tuple[int, str]:
     """Run a master process whose supervisors execute `supervisor`. Return its exit status and output."""
-    command = [sys.executable, "-c", prelude + PROGRAM + supervisor, str(runtime_dir)]
+    command = [sys.executable, "-c", prelude + PROGRAM, str(runtime_dir), supervisor]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         if during is not None:
             during(process)
@@ -126,7 +129,8 @@ if not generation:
         sock.bind(str(resources.runtime.stable_path / name))
         sock.listen()
     wait_for_master = "import select, sys; select.select([int(sys.argv[1])], [], [])"
-    pidfd = master.linux.pidfd_open(os.getppid())
+    from watchdog.system.linux import pidfd_open
+    pidfd = pidfd_open(os.getppid())
     subprocess.Popen([sys.executable, "-c", wait_for_master, str(pidfd)], pass_fds=[frontend.fileno(), pidfd])
     send(CheckRuntimeDir())
     resources.master_link.recv(4096)

@@ -45,18 +45,17 @@ from elastic_daemon.head.master.systemd_shim import ServiceContext, run_shim
 if "NO_UNLINK" in os.environ:
     Path.unlink = lambda path, missing_ok=False: path.exists() and os.rmdir(path)  # fails for a socket
 context = ServiceContext(SystemdUnit("test.service"), Path(sys.argv[1]))
-link = run_shim(context, dict(os.environ), {})
-if isinstance(link, int):
-    sys.exit(link)
-signal.signal(signal.SIGTERM, lambda *_: (link.report_exit(0), os._exit(0)))
-link.send(READY=1, STATUS=f"master {os.getpid()}")
-while True:
-    request = link.poll(serving=True)
-    if request is ShimRequest.RENEW:
-        link.send(READY=1, STATUS=f"master {os.getpid()} again")
-    elif request is ShimRequest.STOP:
-        break
-    time.sleep(0.01)
+
+def run_master(link):
+    signal.signal(signal.SIGTERM, lambda *_: (link.report_exit(0), os._exit(0)))
+    link.send(READY=1, STATUS=f"master {os.getpid()}")
+    while (request := link.poll(serving=True)) is not ShimRequest.STOP:
+        if request is ShimRequest.RENEW:
+            link.send(READY=1, STATUS=f"master {os.getpid()} again")
+        time.sleep(0.01)
+    return 0
+
+sys.exit(run_shim(context, dict(os.environ), {}, run_master))
 """
 
 

@@ -22,7 +22,7 @@ master_end, successor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPAC
 with successor_end:
     fd = successor_end.fileno()
     state = upgrade.HandoffState(0, "", "", None, fd, 0, fd, fd, None, None, fd, fd, fd, 1, True, "")
-    successor = upgrade.Successor(state, master_end, {}, (), ())
+    successor = upgrade.Successor(state, master_end, {})
 select.select([master_end], [], [])
 print("rejected:", successor.poll().reason)
 """

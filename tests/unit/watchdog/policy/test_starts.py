@@ -165,10 +165,10 @@ async def test_start_without_a_thread_is_retried_after_backoff(
 def test_logging_does_not_wait_for_relay_restart(tmp_path: Path) -> None:
     python = HungPython(tmp_path / "python", f'exec {sys.executable} "$@"')
     program = """
-import os, sys, watchdog.system.output
+import os, sys
 from watchdog.system.logs import configure_logging, log
 configure_logging()
-watchdog.system.output.RELAY_RESTART_INTERVAL_S, sys.executable = 0.0, sys.argv[1]
+sys.executable = sys.argv[1]
 relay = int(open(f"/proc/self/task/{os.getpid()}/children").read())
 os.kill(relay, 9)
 os.waitid(os.P_PID, relay, os.WEXITED | os.WNOWAIT)

@@ -193,8 +193,7 @@ def test_crash_output_arrives(tmp_path: Path) -> None:
 
 def test_killed_relay_is_replaced_without_losing_lines(tmp_path: Path) -> None:
     body = """
-import signal, watchdog.system.output
-watchdog.system.output.RELAY_RESTART_INTERVAL_S = 0.0
+import signal
 log.info("before")
 while b"before" not in open(sys.argv[2], "rb").read(): time.sleep(0.01)
 [relay] = open(f"/proc/self/task/{os.getpid()}/children").read().split()

@@ -1,0 +1,58 @@
+"""Acquires what the master process owns: the runtime directory, the ports, and the programs to keep running."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from elastic_daemon.api.listeners import bind_listener
+from elastic_daemon.cluster.hub import NodeListener
+from elastic_daemon.cluster.ray.sidecar import make_ray_sidecar
+from elastic_daemon.cluster.tls import load_server_context
+from elastic_daemon.head.master.process import Master, SupervisorResources
+from elastic_daemon.head.master.shim_link import ShimLink
+from elastic_daemon.node.network import find_interface
+from elastic_daemon.node.runtime.directory import RuntimeDir
+from elastic_daemon.settings.model_location import check_model_location
+from elastic_daemon.settings.schema import Device, Settings
+from watchdog.system.stop_signals import defer_stop_signal
+
+
+def create_master(
+    settings: Settings,
+    environ: Mapping[str, str],
+    run_supervisor: Callable[[SupervisorResources], int],
+    shim: ShimLink | None = None,
+) -> Master:
+    """Raise StartError or ConfigError. `environ` is the environment at process start."""
+    if settings.model is not None:
+        check_model_location(settings.model)  # vLLM checks this too, but is slow to import
+    defer_stop_signal()
+    runtime = RuntimeDir(settings.runtime_dir)
+    try:
+        agent_pool = make_ray_sidecar(settings)
+        listeners = tuple(bind_listener(settings.host, port) for port in (settings.port, *settings.more_ports))
+        return Master(
+            run_supervisor,
+            runtime,
+            listeners,
+            node_listener=_bind_node_listener(settings),
+            environ=environ,
+            agent_pool=agent_pool,
+            shim=shim,
+            gpuless=settings.local_ranks == 0 and settings.device is Device.CUDA,
+            kv_pool=not settings.kv_pool_off_reason and settings.local_ranks != 0,
+        )
+    except BaseException:
+        runtime.close()
+        raise
+
+
+def _bind_node_listener(settings: Settings) -> NodeListener | None:
+    """Bind the port on which worker nodes join."""
+    if settings.hosts_listen is None:
+        return None
+    assert settings.hosts_key is not None, "validated by Settings"
+    address, _, port = settings.hosts_listen.rpartition(":")
+    return NodeListener(
+        bind_listener(address, int(port)), load_server_context(settings.hosts_key), find_interface(address)
+    )
