@@ -23,7 +23,7 @@ from tests.contract.vllm_symbols import PATCH_TARGETS, RELIED_ON, ReliedOn  # no
 
 SYMBOLS = (*RELIED_ON, *PATCH_TARGETS)
 
-WITH_0_32 = ("rank/worker/runner_v1/", "patches/runner_v1.py")
+WITH_0_32 = ("rank/worker/runner_v1/",)
 """Modules that are imported only with vLLM 0.32."""
 
 VERSION = re.compile(r"^__version__ = .*'(.+)'", re.MULTILINE)

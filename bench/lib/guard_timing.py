@@ -20,12 +20,12 @@ from vllm.v1.engine.core import EngineCore
 
 from bench.lib.kv_pool import distinct_prompts
 from bench.lib.side_by_side import Workload
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
 from elastic_daemon.rank.integrity.monitor import NullIntegrityMonitor, start_monitor
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.vllm_compat.config.build import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
-from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 SECONDS = 20.0  # per workload

@@ -22,9 +22,9 @@ def prepare_script() -> None:
                 print(f"elastic-watchdog: {error}", file=sys.stderr, flush=True)
                 os._exit(error.exit_code)  # SystemExit is a fatal error while the interpreter starts
         case "vllm":
-            from elastic_daemon.vllm_compat.cpu_distribution import alias_cpu_distribution
+            from elastic_daemon.vllm_compat.imports.cpu_distribution import alias_cpu_distribution
 
             if alias_cpu_distribution():
-                from elastic_daemon.vllm_compat.optional_packages import hide_broken_packages
+                from elastic_daemon.vllm_compat.imports.optional_packages import hide_broken_packages
 
                 hide_broken_packages()

@@ -52,8 +52,9 @@ from elastic_daemon.frontend.requests.validation import (
     validate_runner_limits,
     validate_transfer_params,
 )
-from elastic_daemon.vllm_compat import multimodal, request_logging
+from elastic_daemon.vllm_compat import request_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config import multimodal
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 

@@ -1,7 +1,8 @@
 """Patches of vLLM, torch and other libraries.
 
 `catalog.py` declares every patch and explains why it exists; `registry.py` is the only code that installs one. Neither
-imports vLLM or torch. The other modules hold replacements by topic. A large replacement stays with its feature.
+imports vLLM or torch. The other modules hold replacements by topic. This package imports nothing of the daemon but its
+errors, so any code may use it. A replacement that needs more stays with its feature.
 """
 
 from elastic_daemon.patches.catalog import CATALOG

@@ -16,29 +16,19 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from typing import Any
 
-import structlog
 import torch
-from vllm import envs
 from vllm.config import VllmConfig
 from vllm.model_executor.determinism import batch_invariant
 from vllm.model_executor.layers import utils
-from vllm.model_executor.layers.attention.attention import Attention
-from vllm.model_executor.layers.attention.mla_attention import MLAAttention, MLACommonMetadataBuilder, QueryLenSupport
-from vllm.model_executor.layers.mamba.abstract import MambaBase
+from vllm.model_executor.layers.attention.mla_attention import MLACommonMetadataBuilder
 from vllm.multimodal import utils as multimodal_utils
 from vllm.v1.attention.backend import CommonAttentionMetadata
 
 from elastic_daemon import patches
-from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches.exact_sums import partial_sums
-from elastic_daemon.vllm_compat.config.batch_invariance import BATCH_INVARIANT_ENV, flash_attention_variance_cause
-
-log = structlog.get_logger(__name__)
 
 BLOCK_ROWS = 16
 """Rows per CPU matrix product. Fewer would read the weights more often in a prefill; more would slow small batches."""
-
-HOPPER_FLASH_ATTENTION_VERSION = 3
 
 _libraries: list[torch.library.Library] = []
 """Keeps the operator overrides alive: torch removes them when their library is collected."""
@@ -48,7 +38,7 @@ def install_on_cpu(config: VllmConfig) -> None:
     """Call it after `cpu.install` and before the model is built."""
     from vllm.v1.attention.backends.cpu_attn import CPUAttentionMetadataBuilder
 
-    os.environ[BATCH_INVARIANT_ENV] = "0"  # otherwise vLLM rejects its CPU kernels and selects some GPU ones
+    os.environ["VLLM_BATCH_INVARIANT"] = "0"  # otherwise vLLM rejects its CPU kernels and selects some GPU ones
     # The split of work among threads and the code that torch compiles also depend on the batch size.
     os.environ["VLLM_CPU_ATTN_SPLIT_KV"] = "0"
     torch.set_num_threads(1)
@@ -172,37 +162,3 @@ def _in_chunks(mask: Callable[..., torch.Tensor], rows: int) -> Callable[..., to
 def nccl_channels_unpinned() -> AbstractContextManager[None]:
     """Keep NCCL's default channels while vLLM enters batch-invariant mode."""
     return patches.applied("invariance.nccl_channels", batch_invariant, pin_nccl_env=lambda _: None)
-
-
-def prepare_gpu_model(config: VllmConfig, model: torch.nn.Module) -> None:
-    """Select invariant code paths before the weights are loaded. Raise ConfigError for layers that have none."""
-    if not envs.VLLM_BATCH_INVARIANT:  # a CPU rank has turned it off by now
-        return
-    layers = list(model.modules())
-    for backend in {layer.mamba_type.get_class() for layer in layers if isinstance(layer, MambaBase)}:
-        if not backend.supports_batch_invariance():
-            raise ConfigError(
-                f"{BATCH_INVARIANT_ENV}=1: vLLM has no batch-invariant kernels for these recurrent layers "
-                f"({backend.get_name()}). "
-                "Unset the variable; a fault may then change tokens at near-ties."
-            )
-    for backend in {layer.attn_backend for layer in layers if isinstance(layer, MLAAttention)}:
-        builder = backend.get_builder_cls()
-        if builder.query_len_support is QueryLenSupport.VARLEN:
-            max_tokens = config.scheduler_config.max_num_batched_tokens
-            patches.apply("invariance.mla_prefill", builder, reorder_batch_threshold=max_tokens)
-        else:
-            log.warning("tokens_may_differ", reason=f"{backend.get_name()} rounds differently in prefill and decode")
-    for cause in {_flash_attention_variance(layer) for layer in layers if isinstance(layer, Attention)} - {""}:
-        reason = f"with {cause}, FlashAttention may round differently in prefill and decode; TRITON_ATTN does not"
-        log.warning("tokens_may_differ", reason=reason)
-    for layer in layers:
-        if getattr(layer, "_use_min_latency_gemm", False):
-            patches.apply("invariance.min_latency_gemm", layer, _use_min_latency_gemm=False)
-
-
-def _flash_attention_variance(layer: Attention) -> str:
-    """Name the trait that makes this layer's tiling depend on the batch, or return an empty string."""
-    if getattr(layer.impl, "vllm_flash_attn_version", None) != HOPPER_FLASH_ATTENTION_VERSION:
-        return ""
-    return flash_attention_variance_cause(layer.head_size, layer.sliding_window, layer.kv_cache_dtype)

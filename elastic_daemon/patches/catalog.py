@@ -500,7 +500,7 @@ _PATCHES = (
           "transformers and vLLM import torchvision, torchaudio and torchcodec wherever they are installed, and fail "
           "if pip selected builds that do not fit torch. Such a package counts as absent.",
           after=("process.no_ray",),
-          test="unit/zygote/test_broken_packages.py", remove_when="both libraries tolerate a failing import"),
+          test="unit/node/zygote/test_broken_packages.py", remove_when="both libraries tolerate a failing import"),
     Patch("process.report_compilation",
           ("triton.runtime.jit:JITFunction._do_compile",
            "cutlass.base_dsl.compiler:CompileCallable._compile",

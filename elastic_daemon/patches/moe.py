@@ -19,7 +19,7 @@ from vllm.model_executor.layers.linear import RowParallelLinear
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches import quantization
-from elastic_daemon.vllm_compat.overrides import override_attrs
+from elastic_daemon.patches.overrides import override_attrs
 
 
 def install() -> None:

@@ -25,8 +25,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat.overrides import override_attrs
-from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+from elastic_daemon.patches.overrides import override_attrs
 
 log = structlog.get_logger(__name__)
 
@@ -34,8 +33,8 @@ AllocateSlots = Callable[..., KVCacheBlocks | None]
 
 
 @contextlib.contextmanager
-def during_construction(config: VllmConfig, cache: KVCacheConfig) -> Iterator[None]:
-    """Apply the patches that affect `Scheduler.__init__`."""
+def during_construction(config: VllmConfig, cache: KVCacheConfig, get_rank: Callable[[], int]) -> Iterator[None]:
+    """Apply the patches that affect `Scheduler.__init__`. The rank's number selects its KV event port."""
     original = kv_cache_coordinator.partial_hash_hits_enabled
 
     def hits_enabled(*args: Any, **kwargs: Any) -> bool:
@@ -49,7 +48,7 @@ def during_construction(config: VllmConfig, cache: KVCacheConfig) -> Iterator[No
         return bool(cache.num_blocks >= needed)
 
     def create(events: Any, position: int) -> EventPublisher:
-        return EventPublisherFactory.create(events, position if events is None else get_rank_plan(config).rank)
+        return EventPublisherFactory.create(events, position if events is None else get_rank())
 
     with (
         patches.applied(

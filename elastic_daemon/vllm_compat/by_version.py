@@ -8,9 +8,9 @@ from __future__ import annotations
 import copy
 import importlib
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -27,6 +27,15 @@ from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, base_versio
 
 DEFAULT_GPU_MEMORY_UTILIZATION = 0.92
 """vLLM's own default when the KV cache is sized before the warm-up."""
+
+OPTIONS_SINCE_0_35 = {
+    "draft_enable_eplb": True,
+    "draft_num_redundant_experts": None,
+    "monokernel": False,
+    "peer_group_size": 0,
+}
+OPTIONS_SINCE_0_36 = {"initial_placement": None, "rebalance": True}
+"""Nested options that the daemon checks, each with the value that describes how earlier versions behave."""
 
 
 class Vllm032:
@@ -48,11 +57,19 @@ class Vllm032:
     """DeepSeek-V4 passes the weights of these layers directly to kernels that ignore LoRA."""
     scaled_down_models_tested = False
     """True if the scaled-down models passed the GPU tests of TP, remote KV blocks and DeepSeek-V4's weight format."""
+    missing_options: ClassVar[Mapping[str, object]] = {**OPTIONS_SINCE_0_35, **OPTIONS_SINCE_0_36}
 
     def __init__(self) -> None:
         cli_args = importlib.import_module(self.cli_args_module)
         self.make_arg_parser = cli_args.make_arg_parser
         self.validate_parsed_serve_args = cli_args.validate_parsed_serve_args
+
+    def get_option(self, section: object, name: str) -> Any:
+        """Return an option of a config section, even if only later versions have it.
+
+        Unlike `getattr` with a default, this fails if vLLM renames the option, which would otherwise go unchecked.
+        """
+        return self.missing_options[name] if name in self.missing_options else getattr(section, name)
 
     def set_memory_defaults(self, args: Namespace) -> None:
         """Size the KV cache before the warm-up, because later process groups need the remaining memory."""
@@ -152,6 +169,7 @@ class Vllm035(Vllm032):
     batch_variant_layers = ""
     needs_scheduler_fixes = False
     lora_bypassing_layers = ()
+    missing_options = OPTIONS_SINCE_0_36
     scaled_down_models_tested = True
 
     def set_memory_defaults(self, args: Namespace) -> None:
@@ -221,6 +239,7 @@ class Vllm035(Vllm032):
 class Vllm036(Vllm035):
     """vLLM 0.36, supported on GPUs only."""
 
+    missing_options: ClassVar[Mapping[str, object]] = {}
     scaled_down_models_tested = False
 
     def get_user_cudagraph_mode(self, compilation: CompilationConfig) -> CUDAGraphMode | None:

@@ -24,8 +24,8 @@ from vllm.transformers_utils.repo_utils import hf_api
 
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.vllm_compat.error_messages import summarize_error
+from elastic_daemon.vllm_compat.requests.tensor_checks import find_invalid_value
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
-from elastic_daemon.vllm_compat.tensor_checks import find_invalid_value
 from elastic_daemon.vllm_compat.transient_errors import classify_startup_error
 from watchdog.system.text_files import expand_user_path
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.errors import ConfigError, explain_import_errors
-from elastic_daemon.vllm_compat.flag_warnings import require_experimental
+from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental
 
 V0_32 = "0.32.0"
 V0_35 = "0.35.0"

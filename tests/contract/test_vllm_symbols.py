@@ -34,7 +34,7 @@ from elastic_daemon.patches.cpu import map_to_physical_and_record
 from elastic_daemon.rank.distributed.epoch_groups import EpochCommunicator, EpochGroup
 from elastic_daemon.rank.engine.core import ElasticEngineCore, ElasticFaultSentinel
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.resume_request import get_resume_tokens, make_resume_params
+from elastic_daemon.vllm_compat.requests.resume_request import get_resume_tokens, make_resume_params
 from elastic_daemon.vllm_compat.versions import SUPPORTED_VERSIONS, base_version, check_version, check_version_tested
 from tests.contract.vllm_symbols import RELIED_ON, ReliedOn
 from tests.contract.vllm_symbols.source_calls import calls, syntax

@@ -21,7 +21,7 @@ from elastic_daemon.frontend.requests.admission import SharedRequestCounts, get_
 from elastic_daemon.frontend.requests.availability import Availability
 from elastic_daemon.frontend.requests.cost import wait_for_time_slice
 from elastic_daemon.frontend.requests.observer import RequestObserver
-from elastic_daemon.vllm_compat.request_group import set_group
+from elastic_daemon.vllm_compat.requests.request_group import set_group
 from elastic_daemon.wire.frontend_messages import Membership
 
 PER_RANK_CACHE_LABELS = ("block_size", "kv_cache_size_tokens", "kv_cache_max_concurrency")

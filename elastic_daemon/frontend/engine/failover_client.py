@@ -42,9 +42,9 @@ from elastic_daemon.frontend.requests.validation import wrap_seed
 from elastic_daemon.node.kv_pool.limits import MIN_TOKENS
 from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, NON_FINITE, RANK_LOST, REBALANCED
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.multimodal import get_placeholder_token_ids
 from elastic_daemon.vllm_compat.kv_transfer.connectors import safe_lease_s, uses_remote_kv
-from elastic_daemon.vllm_compat.multimodal import get_placeholder_token_ids
-from elastic_daemon.vllm_compat.resume_request import (
+from elastic_daemon.vllm_compat.requests.resume_request import (
     has_remote_blocks,
     make_resume_params,
     strip_prefill_results,

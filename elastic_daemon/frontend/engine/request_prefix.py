@@ -8,7 +8,7 @@ import numpy as np
 from vllm.v1.engine import EngineCoreRequest
 
 from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
-from elastic_daemon.vllm_compat.resume_request import wants_prompt_logprobs
+from elastic_daemon.vllm_compat.requests.resume_request import wants_prompt_logprobs
 
 EMBEDDING_COLUMNS = 4
 """The sum of this many values of a prompt embedding stands in for its token id."""

@@ -21,7 +21,7 @@ from elastic_daemon.frontend.requests.cost import (
     TOKEN_BYTES,
     wait_for_time_slice,
 )
-from elastic_daemon.vllm_compat.resume_request import wants_prompt_logprobs
+from elastic_daemon.vllm_compat.requests.resume_request import wants_prompt_logprobs
 
 
 class BudgetedAsyncLLM(AsyncLLM):

@@ -18,7 +18,7 @@ from vllm.exceptions import GracefulHTTPError
 from vllm.v1.engine import EngineCoreRequest
 
 from elastic_daemon.frontend.middleware.hold_gate import ARRIVAL_TIME
-from elastic_daemon.vllm_compat.resume_request import without_remote_blocks
+from elastic_daemon.vllm_compat.requests.resume_request import without_remote_blocks
 
 log = structlog.get_logger(__name__)
 

@@ -17,7 +17,7 @@ from vllm.v1.engine import EngineCoreRequest
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.middleware.key_isolation import get_cache_salt
-from elastic_daemon.vllm_compat.tensor_checks import find_invalid_value
+from elastic_daemon.vllm_compat.requests.tensor_checks import find_invalid_value
 
 MAX_ALLOWED_TOKEN_IDS, MAX_LOGIT_BIAS_TOKENS, MAX_STOP_TOKEN_IDS = 1024, 1024, 128
 """The per-request limits of model runner V2's tables. They are copied because their module imports kernels."""

@@ -21,7 +21,7 @@ from vllm.exceptions import VLLMValidationError
 from vllm.sampling_params import SamplingParams, StructuredOutputsParams
 from vllm.v1.structured_output.request import get_structured_output_key
 
-from elastic_daemon.vllm_compat.grammar_backends import (
+from elastic_daemon.vllm_compat.requests.grammar_backends import (
     TRIAL_STACK_BYTES,
     TRIAL_STALL_S,
     build_grammar_backend,

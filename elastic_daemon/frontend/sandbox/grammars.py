@@ -23,7 +23,7 @@ from elastic_daemon.frontend.sandbox.grammar_trial import AcceptedGrammar, try_g
 from elastic_daemon.frontend.sandbox.jobs import SandboxLimits
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.frontend.sandbox.request_jobs import run_for_request
-from elastic_daemon.vllm_compat.grammar_backends import RANK_STALL_S
+from elastic_daemon.vllm_compat.requests.grammar_backends import RANK_STALL_S
 from elastic_daemon.wire.engine_ids import GRAMMAR_TOO_SLOW
 
 CACHE_BYTES, ENTRY_BYTES = 32 << 20, 1024

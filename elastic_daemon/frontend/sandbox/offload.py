@@ -42,7 +42,7 @@ from elastic_daemon.frontend.sandbox.long_text import cut_text_before_tokenizing
 from elastic_daemon.frontend.sandbox.pool import MAX_SANDBOXES, SandboxPool
 from elastic_daemon.frontend.sandbox.request_jobs import run_for_request
 from elastic_daemon.frontend.sandbox.zygote import start_zygote
-from elastic_daemon.vllm_compat import multimodal
+from elastic_daemon.vllm_compat.config import multimodal
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire.frontend_messages import FrontendSettings
 

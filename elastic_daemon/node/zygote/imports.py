@@ -13,9 +13,9 @@ import structlog
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError, StartError, explain_import_errors
 from elastic_daemon.vllm_compat import devices
-from elastic_daemon.vllm_compat.breakable_graphs import breakable_cudagraph_imports
 from elastic_daemon.vllm_compat.error_messages import summarize_error
-from elastic_daemon.vllm_compat.optional_packages import hide_broken_packages
+from elastic_daemon.vllm_compat.imports.breakable_graphs import breakable_cudagraph_imports
+from elastic_daemon.vllm_compat.imports.optional_packages import hide_broken_packages
 from elastic_daemon.vllm_compat.versions import check_version
 
 log = structlog.get_logger(__name__)
@@ -49,13 +49,13 @@ def import_engine(*, gpuless: bool = False) -> None:
         hint = "only multimodal models need them: see docs/features/multimodal.md"
         log.info("optional_packages_unusable", errors=hidden, hint=hint)
     if gpuless:
-        from elastic_daemon.vllm_compat.gpuless import use_gpuless_platform
+        from elastic_daemon.vllm_compat.imports.gpuless import use_gpuless_platform
 
         use_gpuless_platform()
     elif has_cuda():
-        from elastic_daemon.patches import nvml
+        from elastic_daemon.vllm_compat.imports import lost_gpus
 
-        nvml.install()
+        lost_gpus.install()
         devices.initial_pci_addresses()
     with breakable_cudagraph_imports():
         import elastic_daemon.frontend.api_servers.process

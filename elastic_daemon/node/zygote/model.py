@@ -74,7 +74,7 @@ def configure_model(
     from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
     from elastic_daemon.vllm_compat.checkpoint.identity import identify_from_args, pin_model
     from elastic_daemon.vllm_compat.config.build import build_deployment
-    from elastic_daemon.vllm_compat.gpuless import is_gpuless
+    from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 
     identity = identify_from_args(request.arguments)
     deployment = build_deployment(
@@ -109,9 +109,9 @@ def configure_model(
 
 def _download(config: VllmConfig, snapshots: HubSnapshots) -> str:
     """Download the model, its tokenizer and its draft model. Return the directory of the model's weights."""
+    from elastic_daemon.patches.overrides import override_attrs
     from elastic_daemon.vllm_compat.checkpoint.identity import pin_draft_model
-    from elastic_daemon.vllm_compat.grammar_backends import preload_grammar_backends
-    from elastic_daemon.vllm_compat.overrides import override_attrs
+    from elastic_daemon.vllm_compat.requests.grammar_backends import preload_grammar_backends
 
     model, load_config, speculative = config.model_config, config.load_config, config.speculative_config
     directory = snapshots.add_model(model, load_config)
@@ -145,7 +145,7 @@ def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
 
 def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo:
     from elastic_daemon.vllm_compat.config.rank import get_required_config
-    from elastic_daemon.vllm_compat.gpuless import is_gpuless
+    from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 
     deployment = model.deployment
     return ModelInfo(

@@ -25,8 +25,8 @@ from elastic_daemon.node.zygote.imports import import_engine
 from elastic_daemon.node.zygote.model import ConfiguredModel, configure_model
 from elastic_daemon.settings.environment import original_umask
 from elastic_daemon.settings.model_location import hf_token_env, with_access_hint
+from elastic_daemon.telemetry.log_escaping import escape_log_records
 from elastic_daemon.telemetry.logs import configure_logging
-from elastic_daemon.vllm_compat.log_escaping import escape_log_records
 from elastic_daemon.wire.codec import Decoder, InvalidMessage, encode
 from elastic_daemon.wire.zygote_messages import (
     AccessResult,

@@ -60,7 +60,7 @@ from elastic_daemon.telemetry.logs import bind_process_fields
 from elastic_daemon.vllm_compat.devices import get_device_uuid
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, get_rank_plan
-from elastic_daemon.vllm_compat.resume_request import restore_output_tokens
+from elastic_daemon.vllm_compat.requests.resume_request import restore_output_tokens
 from elastic_daemon.wire.codec import InvalidMessage
 from elastic_daemon.wire.control_client import ControlClient
 from elastic_daemon.wire.engine_ids import GRAMMAR_TOO_SLOW, encode_zmq_identity, first_wave

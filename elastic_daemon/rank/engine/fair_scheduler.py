@@ -16,12 +16,12 @@ from vllm.v1.core.sched.request_queue import SchedulingPolicy, create_request_qu
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.patches.scheduler import Scheduler032, blocking_adapter
 from elastic_daemon.rank.engine.fair_share import FairShare, Plan, Room
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.overrides import override_attrs
-from elastic_daemon.vllm_compat.request_group import get_group
-from elastic_daemon.vllm_compat.resume_request import has_output
+from elastic_daemon.vllm_compat.requests.request_group import get_group
+from elastic_daemon.vllm_compat.requests.resume_request import has_output
 
 _Base: Any = Scheduler032 if VLLM.needs_scheduler_fixes else Scheduler
 

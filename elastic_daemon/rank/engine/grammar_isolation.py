@@ -19,8 +19,8 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.structured_output.backend_types import StructuredOutputGrammar
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat.grammar_backends import RANK_STACK_BYTES, RANK_STALL_S, thread_stack_size
-from elastic_daemon.vllm_compat.request_group import get_group
+from elastic_daemon.vllm_compat.requests.grammar_backends import RANK_STACK_BYTES, RANK_STALL_S, thread_stack_size
+from elastic_daemon.vllm_compat.requests.request_group import get_group
 from watchdog.system.threads import CallerRunsExecutor
 
 MAX_CONCURRENT_GRAMMARS = 16

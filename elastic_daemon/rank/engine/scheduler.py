@@ -33,6 +33,7 @@ from elastic_daemon import patches
 from elastic_daemon.controller.integrity.doubted_steps import first_step
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.controller.protocol import StepSpans
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.patches.scheduler import blocking_adapter, during_construction, guard_allocation
 from elastic_daemon.rank.engine.fair_scheduler import FairScheduler
 from elastic_daemon.rank.engine.prefill_budget import (
@@ -53,12 +54,12 @@ from elastic_daemon.rank.integrity.logits_guard import get_non_finite_req_ids
 from elastic_daemon.rank.integrity.tainted_blocks import TaintedBlocks
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.devices import is_accelerator
-from elastic_daemon.vllm_compat.grammar_backends import get_grammar_backends
 from elastic_daemon.vllm_compat.kv_transfer.offloading import ElasticOffloadingConnector
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
-from elastic_daemon.vllm_compat.overrides import override_attrs
-from elastic_daemon.vllm_compat.resume_request import (
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+from elastic_daemon.vllm_compat.requests.grammar_backends import get_grammar_backends
+from elastic_daemon.vllm_compat.requests.resume_request import (
     get_resume_tokens,
     has_output,
     restore_output_tokens,
@@ -99,7 +100,7 @@ class ElasticScheduler(FairScheduler):
     """
 
     def __init__(self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, *args: Any, **kwargs: Any) -> None:
-        with during_construction(vllm_config, kv_cache_config):
+        with during_construction(vllm_config, kv_cache_config, lambda: get_rank_plan(vllm_config).rank):
             super().__init__(vllm_config, kv_cache_config, *args, **kwargs)
         self._worker_req_ids: set[str] = set()  # requests that the worker has state for
         self._in_flight_blocks: deque[set[int]] = deque()  # per step, oldest first: ownerless blocks that it writes

@@ -29,13 +29,13 @@ from elastic_daemon.controller.placement.balance import REBALANCE_TOKENS, LoadAc
 from elastic_daemon.controller.placement.replica_choice import ReplicaRoutes, choose_replicas, reroute
 from elastic_daemon.controller.placement.transfers import plan_transfers, take_concurrent_layers
 from elastic_daemon.errors import PeerLost
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.distributed.epoch_groups import PlaceholderProcessGroup, byte_view
 from elastic_daemon.rank.distributed.expert_transfer import ExpertTransfer, ReceivedWeights, total_bytes
 from elastic_daemon.rank.experts.respread import MoveResult
 from elastic_daemon.rank.experts.slots import SlotAssignment
 from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.rank.warmup_sizes import TRITON_ALIGNMENT
-from elastic_daemon.vllm_compat.overrides import override_attrs
 
 log = structlog.get_logger(__name__)
 

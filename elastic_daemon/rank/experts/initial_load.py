@@ -22,7 +22,8 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 
 from elastic_daemon.controller.placement import IntArray, Placement, initial
 from elastic_daemon.errors import ConfigError, ElasticError
-from elastic_daemon.patches import batch_invariance, moe
+from elastic_daemon.patches import moe
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.experts.checkpoint import (
     CheckpointExpertReader,
     ExpertTensorIndex,
@@ -43,10 +44,10 @@ from elastic_daemon.rank.experts.moe_layers import (
 )
 from elastic_daemon.rank.experts.slots import ExpertSlots
 from elastic_daemon.rank.lora.manager import validate_adapters, validate_base_weights
-from elastic_daemon.vllm_compat import multimodal
+from elastic_daemon.rank.worker.invariant_layers import prepare_gpu_model
+from elastic_daemon.vllm_compat.config import multimodal
 from elastic_daemon.vllm_compat.config.batch_invariance import BATCH_INVARIANT_ENV
 from elastic_daemon.vllm_compat.error_messages import summarize_message
-from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 
@@ -121,7 +122,7 @@ def _load_model(
         def load_weights(self, model: torch.nn.Module, model_config: Any) -> None:
             if not prior_layers:  # a draft model gets no adapters
                 validate_adapters(config, model)
-            batch_invariance.prepare_gpu_model(config, model)
+            prepare_gpu_model(config, model)
             experts = get_moe_model(model) if find_moe_layers(model) or not prior_layers else None
             layers = get_routed_experts(experts) if experts is not None else []
             num_experts = _get_num_experts(experts, prior_layers)

@@ -26,8 +26,8 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon import patches
 from elastic_daemon.controller.placement import minimum_ranks
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.distributed.epoch_groups import NO_EXPERT
-from elastic_daemon.vllm_compat.overrides import override_attrs
 
 # The limit of vLLM's `moe_align_block_size` on GPUs. Above it, the Marlin and Humming kernels fail and vLLM does not
 # select Triton's, so a rank that joins a larger group would get another kernel than its peers.

@@ -13,7 +13,7 @@ from vllm.lora.layers import BaseLayerWithLoRA
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat.overrides import override_attrs
+from elastic_daemon.patches.overrides import override_attrs
 
 ActivationScales = Mapping[str, float]  # shared by all experts of a layer, by parameter name
 

@@ -27,6 +27,7 @@ from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.expert_copies.files import Weights, as_bytes
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.distributed.interruptible import run_in_thread
 from elastic_daemon.rank.experts.checkpoint import (
     CheckpointExpertReader,
@@ -43,7 +44,6 @@ from elastic_daemon.rank.experts.loader_hooks import (
     redirect_expert_loads,
 )
 from elastic_daemon.rank.integrity.weights import WeightChecker
-from elastic_daemon.vllm_compat.overrides import override_attrs
 
 SCRATCH_BYTES = 256 << 20  # of experts that are loaded at once: weights and KV cache leave little GPU memory
 VERIFY_READ_TIMEOUT_S = 20.0  # to read one such batch while serving

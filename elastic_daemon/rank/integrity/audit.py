@@ -22,11 +22,11 @@ from vllm.v1.worker import workspace
 
 from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.patches.exact_sums import partial_sums
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.errors import is_device_fault, summarize_error
 from elastic_daemon.rank.experts.kernel_view import TRTLLM_FP8_MULTIPLE
 from elastic_daemon.rank.experts.slots import ExpertSlots
 from elastic_daemon.rank.integrity.pending_copy import PendingCopy
-from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 
 if TYPE_CHECKING:

@@ -29,6 +29,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from elastic_daemon.controller.placement import EMPTY, IntArray, Load, Placement, SlotLoad, initial
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.node.expert_copies.files import HostCopies
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.cuda_graphs.static_outputs import StaticMoEOutputs
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections, EpochGroups
 from elastic_daemon.rank.distributed.tp_groups import TPEpochGroups, TPShard
@@ -58,7 +59,6 @@ from elastic_daemon.rank.worker.abort_cleanup import ModelStepState
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.cuda_graphs import piecewise_graphs_have_collectives
-from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.vllm_compat.request_logging import enable_info_logging, get_requested_loggers
 from elastic_daemon.vllm_compat.transient_errors import is_transient

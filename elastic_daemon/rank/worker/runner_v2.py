@@ -11,12 +11,12 @@ from vllm.v1.sample.ops.topk_topp_sampler import register_top_k_top_p_warmups
 from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from vllm.v1.worker.gpu.spec_decode.speculator import DraftModelSpeculator
 
-from elastic_daemon.patches.spec_decode import patch_speculator
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.cuda_graphs.manager import ElasticCudaGraphManager
 from elastic_daemon.rank.integrity.logits_guard import LogitsGuard
 from elastic_daemon.rank.integrity.tainted_blocks import get_tainted_block_ids, zero_blocks
 from elastic_daemon.rank.worker.base import ElasticModelRunner
-from elastic_daemon.vllm_compat.overrides import override_attrs
+from elastic_daemon.rank.worker.speculators import patch_speculator
 
 
 class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):

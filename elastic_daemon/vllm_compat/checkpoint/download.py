@@ -35,6 +35,7 @@ from elastic_daemon import patches
 from elastic_daemon.checkpoint.file_identity import WEIGHT_FILES
 from elastic_daemon.checkpoint.size.estimate import indexed_bytes, indexed_files
 from elastic_daemon.errors import ConfigError, StartError
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.vllm_compat.checkpoint.completeness import (
     SAFETENSORS_LOAD_FORMATS,
     check_checkpoint_complete,
@@ -42,7 +43,6 @@ from elastic_daemon.vllm_compat.checkpoint.completeness import (
 )
 from elastic_daemon.vllm_compat.checkpoint.partial_files import PARTIAL_FILES, remove_abandoned_files
 from elastic_daemon.vllm_compat.error_messages import summarize_error
-from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
 from elastic_daemon.vllm_compat.transient_errors import is_server_unavailable
 from elastic_daemon.wire.zygote_messages import DownloadProgress

@@ -40,7 +40,7 @@ from elastic_daemon.settings.vllm_flags import (
     find_unsupported_flags,
 )
 from elastic_daemon.telemetry.trace_settings import resolve_traces_endpoint
-from elastic_daemon.vllm_compat import amx, multimodal
+from elastic_daemon.vllm_compat import amx
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.checkpoint.download import use_cache_if_hub_down
 from elastic_daemon.vllm_compat.checkpoint.identity import set_revision
@@ -50,13 +50,14 @@ from elastic_daemon.vllm_compat.config import (
     defaults,
     feature_checks,
     memory_check,
+    multimodal,
     speculative,
     tensor_parallel,
 )
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored, warn_replaced
 from elastic_daemon.vllm_compat.config.server_flags import validate_server_flags
 from elastic_daemon.vllm_compat.error_messages import hub_cache_hint, summarize_error, summarize_message
-from elastic_daemon.vllm_compat.flag_warnings import warn_ignored, warn_replaced
-from elastic_daemon.vllm_compat.gpuless import RANK_ONLY_ARGS, is_gpuless
+from elastic_daemon.vllm_compat.imports.gpuless import RANK_ONLY_ARGS, is_gpuless
 from elastic_daemon.vllm_compat.kv_transfer import connectors
 from elastic_daemon.vllm_compat.lora import LoRAAdapter, load_lora_adapters
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor

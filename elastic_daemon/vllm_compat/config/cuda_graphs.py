@@ -12,9 +12,9 @@ import os
 
 from vllm.config import CompilationConfig, CompilationMode, CUDAGraphMode, VllmConfig
 
-from elastic_daemon.vllm_compat.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.flag_warnings import warn_replaced
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_replaced
+from elastic_daemon.vllm_compat.imports.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
 
 MOE_OPS = ("vllm::moe_forward", "vllm::moe_forward_shared")
 """The custom ops of an MoE layer in a compiled model, including dispatch and combine."""

@@ -15,11 +15,11 @@ from vllm.engine.arg_utils import AsyncEngineArgs
 
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored, warn_replaced
+from elastic_daemon.vllm_compat.config.multimodal import decodes_video_on_gpu
 from elastic_daemon.vllm_compat.config.speculative import V2_RUNNER_ENV
-from elastic_daemon.vllm_compat.flag_warnings import warn_ignored, warn_replaced
-from elastic_daemon.vllm_compat.gpuless import is_gpuless
+from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 from elastic_daemon.vllm_compat.kv_transfer.connectors import uses_remote_kv
-from elastic_daemon.vllm_compat.multimodal import decodes_video_on_gpu
 
 CPUS_PER_API_SERVER = 4
 """The default number of API servers leaves CPU cores for the ranks and the front end."""

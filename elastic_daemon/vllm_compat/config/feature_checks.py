@@ -19,7 +19,8 @@ from vllm.platforms import current_platform
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.resolve import to_flag
-from elastic_daemon.vllm_compat.flag_warnings import warn_ignored, warn_replaced
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored, warn_replaced
 
 log = structlog.get_logger(__name__)
 
@@ -61,7 +62,7 @@ def replace_unsupported_moe_backends(args: Namespace) -> None:
     args.moe_backend = _supported_moe_backend("--moe-backend", args.moe_backend)
     kernels = args.kernel_config
     kernels.moe_backend = _supported_moe_backend("--kernel-config moe_backend", kernels.moe_backend)
-    if getattr(kernels, "monokernel", False):  # Since vLLM 0.35.
+    if VLLM.get_option(kernels, "monokernel"):
         kernels.monokernel = False
         warn_replaced("--kernel-config monokernel", False, FUSED_ALL2ALL_REASON)
     if isinstance(spec := args.speculative_config, dict) and spec.get("moe_backend"):
@@ -139,7 +140,7 @@ def check_supported_features(config: VllmConfig, *, single_process: bool) -> Non
             "expert from host memory; run `elastic-daemon plan` to see what fits on the GPUs"
         )
     for option in ("embedding_across_dp", "peer_group_size"):
-        if getattr(config.engram_config, option, None):
+        if config.engram_config is not None and VLLM.get_option(config.engram_config, option):
             raise ConfigError(
                 f"--engram-config {option} is not supported: a lost rank's shard of the table could not be restored; "
                 "remove it to give each rank the whole table"
@@ -147,20 +148,20 @@ def check_supported_features(config: VllmConfig, *, single_process: bool) -> Non
 
 
 def check_eplb_config(eplb_config: EPLBConfig, *, single_process: bool) -> None:
-    """Refuse or ignore `--eplb-config` options before vLLM validates them. Some exist only since vLLM 0.36."""
+    """Refuse or ignore `--eplb-config` options before vLLM validates them."""
     for option, reason in IGNORED_EPLB_OPTIONS.items():
-        if getattr(eplb_config, option, None) not in (None, False, "default"):
+        if getattr(eplb_config, option) not in (None, False, "default"):
             warn_ignored(f"--eplb-config {option}", reason)
-    if getattr(eplb_config, "draft_num_redundant_experts", None) is not None:
+    if VLLM.get_option(eplb_config, "draft_num_redundant_experts") is not None:
         eplb_config.draft_num_redundant_experts = None  # vLLM would refuse it, because EPLB is not enabled yet.
         reason = "the draft model has as many expert slots as the target model"
         warn_ignored("--eplb-config draft_num_redundant_experts", reason)
-    if getattr(eplb_config, "initial_placement", None) is not None:
+    if VLLM.get_option(eplb_config, "initial_placement") is not None:
         raise ConfigError(
             "--eplb-config initial_placement is not supported: the daemon places experts so that they survive a loss; "
             "remove it"
         )
-    if not single_process and not getattr(eplb_config, "rebalance", True):
+    if not single_process and not VLLM.get_option(eplb_config, "rebalance"):
         raise ConfigError(
             "--eplb-config rebalance false is not supported: experts could not move after a loss; set a very large "
             "step_interval to stop them from moving otherwise"

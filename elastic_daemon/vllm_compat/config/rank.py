@@ -11,11 +11,11 @@ from vllm import envs
 from vllm.config import CUDAGraphMode, ParallelConfig, VllmConfig
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat import multimodal
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.gpuless import is_gpuless
+from elastic_daemon.vllm_compat.config import multimodal
+from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 from elastic_daemon.vllm_compat.kv_transfer import connectors
-from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, set_rank_plan
 from elastic_daemon.vllm_compat.versions import get_vllm_version
 

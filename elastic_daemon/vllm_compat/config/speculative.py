@@ -15,7 +15,7 @@ from vllm.config import ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.flag_warnings import require_experimental, warn_ignored, warn_replaced
+from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental, warn_ignored, warn_replaced
 from elastic_daemon.vllm_compat.versions import V0_35
 
 SUPPORTED_METHODS: Final = ("ngram", "mtp", "eagle", "eagle3", "draft_model")
@@ -75,7 +75,7 @@ def check_speculative_config(config: VllmConfig, max_ranks: int, *, experimental
             "--speculative-config: enable_adaptive_verification is not supported: it relies on step times that a rank "
             "measures at startup, without its peers; remove it"
         )
-    if not getattr(speculative, "draft_enable_eplb", True) and max_ranks > 1:
+    if not VLLM.get_option(speculative, "draft_enable_eplb") and max_ranks > 1:
         warn_ignored("--speculative-config draft_enable_eplb", "the draft model's experts must also move after a loss")
     if speculative.num_speculative_tokens_per_batch_size is not None and max_ranks > 1:
         speculative.num_speculative_tokens_per_batch_size = None  # vLLM does the same with data parallelism.

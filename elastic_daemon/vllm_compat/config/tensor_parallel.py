@@ -9,8 +9,8 @@ from vllm.config import ModelConfig, PassConfig, VllmConfig
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental, warn_replaced
 from elastic_daemon.vllm_compat.config.speculative import disable_async_scheduling
-from elastic_daemon.vllm_compat.flag_warnings import require_experimental, warn_replaced
 from elastic_daemon.vllm_compat.versions import V0_35
 
 TESTED_ARCHS = frozenset(

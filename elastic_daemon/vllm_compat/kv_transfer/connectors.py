@@ -25,7 +25,7 @@ from vllm.v1.kv_offload.factory import OffloadingSpecFactory
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.flag_warnings import require_experimental, warn_replaced
+from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental, warn_replaced
 from elastic_daemon.vllm_compat.kv_transfer import offloading
 from elastic_daemon.vllm_compat.versions import V0_35
 

@@ -22,7 +22,7 @@ from vllm.v1.request import Request
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.flag_warnings import warn_ignored
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored
 from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 from elastic_daemon.vllm_compat.kv_transfer.stamped_offloads import StampedOffloads
 

@@ -8,7 +8,7 @@ from vllm.v1.request import Request
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.integrity.doubted_steps import first_step, may_read, stamp_for
-from elastic_daemon.vllm_compat.resume_request import get_admission_epoch
+from elastic_daemon.vllm_compat.requests.resume_request import get_admission_epoch
 from elastic_daemon.wire.engine_ids import is_retry_attempt
 
 

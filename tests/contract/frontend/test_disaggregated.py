@@ -13,8 +13,8 @@ from vllm.v1.engine import EngineCoreRequest
 
 from elastic_daemon.frontend.middleware.hold_gate import ARRIVAL_TIME
 from elastic_daemon.frontend.requests.disaggregated import InvalidTransferParamsError, RemotePrefillGuard
-from elastic_daemon.vllm_compat.multimodal import get_placeholder_token_ids
-from elastic_daemon.vllm_compat.resume_request import make_resume_params, without_remote_blocks
+from elastic_daemon.vllm_compat.config.multimodal import get_placeholder_token_ids
+from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, without_remote_blocks
 
 pytestmark = pytest.mark.contract
 

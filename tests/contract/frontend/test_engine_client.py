@@ -10,12 +10,7 @@ import pytest
 import torch
 import zmq.asyncio
 from vllm.lora.request import LoRARequest
-from vllm.v1.engine import (
-    EngineCoreEvent,
-    EngineCoreEventType,
-    EngineCoreOutput,
-    EngineCoreRequest,
-)
+from vllm.v1.engine import EngineCoreEvent, EngineCoreEventType, EngineCoreOutput, EngineCoreRequest
 from vllm.v1.metrics.stats import (
     KV_FETCH_COMPLETED_WAITING,
     KV_FETCH_IN_PROGRESS,
@@ -28,7 +23,7 @@ from vllm.v1.outputs import LogprobsTensors
 from elastic_daemon.frontend.engine.failover_client import MembershipResult
 from elastic_daemon.frontend.requests.ledger import MAX_DEATHS, MigrationSummary
 from elastic_daemon.frontend.requests.rebalance import MAX_MOVES_PER_PASS
-from elastic_daemon.vllm_compat.resume_request import ADMISSION_KEY, RESUME_KEY
+from elastic_daemon.vllm_compat.requests.resume_request import ADMISSION_KEY, RESUME_KEY
 from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.frontend_messages import Membership
 from tests.contract.frontend.engine_client_harness import RANKS, A, B, C, Harness, make_ready_response

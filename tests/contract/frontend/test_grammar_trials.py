@@ -23,7 +23,7 @@ from elastic_daemon.frontend.sandbox.grammars import ENTRY_BYTES, GrammarTrials
 from elastic_daemon.frontend.sandbox.jobs import SandboxLimits
 from elastic_daemon.frontend.sandbox.pool import JobTooExpensiveError, SandboxUnavailableError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.grammar_backends import get_grammar_backends
+from elastic_daemon.vllm_compat.requests.grammar_backends import get_grammar_backends
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 

@@ -17,7 +17,7 @@ from vllm.v1.engine import EngineCoreOutput, FinishReason
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.frontend.requests.availability import NotServedError
-from elastic_daemon.vllm_compat.resume_request import RESUME_KEY, has_remote_blocks
+from elastic_daemon.vllm_compat.requests.resume_request import RESUME_KEY, has_remote_blocks
 from elastic_daemon.wire.engine_ids import NON_FINITE_LOGITS
 from elastic_daemon.wire.frontend_messages import Membership, RequestsLost
 from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, request

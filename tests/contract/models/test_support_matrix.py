@@ -56,6 +56,7 @@ def run_gate(options, architecture, *, experimental, transformers_backend=False)
         method="ngram",
         rejection_sample_method="standard",
         enable_adaptive_verification=False,
+        draft_enable_eplb=True,
         num_speculative_tokens_per_batch_size=None,
     )
     args = SimpleNamespace(

@@ -17,8 +17,9 @@ from vllm.v1.attention.backends.mla.cpu_mla import CPUMLABackend
 from vllm.v1.attention.backends.utils import split_decodes_and_prefills
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.patches.batch_invariance import nccl_channels_unpinned, prepare_gpu_model
+from elastic_daemon.patches.batch_invariance import nccl_channels_unpinned
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
+from elastic_daemon.rank.worker.invariant_layers import prepare_gpu_model
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import batch_invariance
 from elastic_daemon.vllm_compat.config.batch_invariance import BATCH_INVARIANT_ENV

@@ -53,7 +53,7 @@ def prepared(ask, *arguments):
 ZYGOTE = """
 import torch
 from vllm.third_party import pynvml as theirs
-from elastic_daemon.patches import nvml
+from elastic_daemon.vllm_compat.imports import lost_gpus
 def minor(find, *names):
     theirs.nvmlInit()
     try:

@@ -10,7 +10,7 @@ from vllm.v1.worker.gpu.spec_decode.eagle import utils as eagle_utils
 from vllm.v1.worker.gpu.spec_decode.mtp.speculator import MTPSpeculator
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.patches import spec_decode
+from elastic_daemon.rank.worker import speculators
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
@@ -32,8 +32,8 @@ def patched_speculator(monkeypatch, has_peers=True):
         capture=lambda: "captured",
         sample_draft=torch.tensor,
     )
-    monkeypatch.setattr(spec_decode, "build_draft_config", lambda *_: "draft config")
-    spec_decode.patch_speculator(speculator, config, lambda *args: (*args, config.parallel_config.enable_eplb))
+    monkeypatch.setattr(speculators, "build_draft_config", lambda *_: "draft config")
+    speculators.patch_speculator(speculator, config, lambda *args: (*args, config.parallel_config.enable_eplb))
     return speculator
 
 
@@ -58,7 +58,7 @@ def test_draft_tokens_stay_in_the_vocabulary(monkeypatch):
 
 def test_an_unknown_speculator_is_rejected():
     with pytest.raises(ConfigError, match="SimpleNamespace"):
-        spec_decode.patch_speculator(SimpleNamespace(), None, None)
+        speculators.patch_speculator(SimpleNamespace(), None, None)
 
 
 @pytest.mark.skipif(not VLLM.has_runner_v1, reason="of model runner V1")
@@ -66,7 +66,7 @@ def test_a_dummy_run_of_the_drafter_writes_to_no_kv_slot():
     from vllm.v1.spec_decode.llm_base_proposer import SpecDecodeBaseProposer
     from vllm.v1.spec_decode.utils import PADDING_SLOT_ID
 
-    from elastic_daemon.patches.runner_v1 import patch_drafter
+    from elastic_daemon.rank.worker.runner_v1.replacements import patch_drafter
 
     drafter, written = object.__new__(SpecDecodeBaseProposer), []
     vars(drafter).update(

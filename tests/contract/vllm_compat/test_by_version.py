@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import json
 import re
@@ -100,3 +101,15 @@ def test_tested_architectures_use_vllms_names():
 def test_installed_version_has_an_adapter() -> None:
     adapter: Any = type(VLLM)
     assert adapter in (Vllm032, Vllm035, Vllm036)
+
+
+def test_missing_options_are_those_that_the_installed_vllm_lacks() -> None:
+    """An option that is wrongly listed would never be checked."""
+    sections = (
+        vllm_config.EngramConfig,
+        vllm_config.EPLBConfig,
+        vllm_config.KernelConfig,
+        vllm_config.SpeculativeConfig,
+    )
+    present = {field.name for section in sections for field in dataclasses.fields(section)}
+    assert VLLM.missing_options.keys() == Vllm032.missing_options.keys() - present

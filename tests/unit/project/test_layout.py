@@ -17,7 +17,7 @@ PACKAGE = ROOT / "elastic_daemon"
 LAYERS = (
     {"cli", "node/zygote"},
     {"head/supervisor", "frontend", "rank"},
-    {"head/master", "patches/*"},
+    {"head/master"},
     {"cluster", "vllm_compat"},
     {"node"},
     {"api"},
@@ -30,14 +30,8 @@ LAYERS = (
 DEPTHS = {name: depth for depth, layer in enumerate(LAYERS) for name in layer}
 
 
-REGISTRY = ("__init__", "catalog", "registry")
-"""These modules are the layer `patches`, which any code above may use. Its other modules are the layer `patches/*`."""
-
-
 def layer(parts: Sequence[str]) -> str:
     """Return the layer of a module, given the parts of its name below the package."""
-    if parts[0] == "patches" and len(parts) > 1 and parts[1] not in REGISTRY:
-        return "patches/*"
     return subfolder if (subfolder := "/".join(parts[:2])) in DEPTHS else parts[0]
 
 
@@ -102,13 +96,10 @@ def test_runner_v1_is_imported_only_by_its_own_modules() -> None:
     first = {
         str(path.relative_to(PACKAGE))
         for path in PACKAGE.rglob("*.py")
-        if any(
-            name.startswith((*GONE, "elastic_daemon.rank.worker.runner_v1", "elastic_daemon.patches.runner_v1"))
-            for name in top_imports(path)
-        )
+        if any(name.startswith((*GONE, "elastic_daemon.rank.worker.runner_v1")) for name in top_imports(path))
     }
     others = {name for name in first if not name.startswith("rank/worker/runner_v1/")}
-    assert others == {"rank/worker/cpu.py", "patches/runner_v1.py"}
+    assert others == {"rank/worker/cpu.py"}
 
 
 def test_version_checks_stay_in_one_module() -> None:

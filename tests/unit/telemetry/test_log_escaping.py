@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from elastic_daemon.vllm_compat.log_escaping import MAX_ESCAPED_CHARS, TABLE_LOGGERS, escape_log_records
+from elastic_daemon.telemetry.log_escaping import MAX_ESCAPED_CHARS, TABLE_LOGGERS, escape_log_records
 
 TEXT = "a\x1b[31mRED\x9b\r\nERROR forged\u2028"
 ESCAPED = r"a\u001b[31mRED\u009b\r\nERROR forged\u2028"

@@ -5,7 +5,7 @@ from importlib import metadata
 
 import pytest
 
-from elastic_daemon.vllm_compat.cpu_distribution import alias_cpu_distribution
+from elastic_daemon.vllm_compat.imports.cpu_distribution import alias_cpu_distribution
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,10 @@ import torch
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 
-from elastic_daemon.patches import runner_v1
 from elastic_daemon.rank.integrity.logits_guard import LogitsGuard
 from elastic_daemon.rank.integrity.tainted_blocks import get_tainted_block_ids, zero_blocks
 from elastic_daemon.rank.worker.base import ElasticModelRunner
-from elastic_daemon.rank.worker.runner_v1 import seeds
+from elastic_daemon.rank.worker.runner_v1 import replacements, seeds
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import NoTransfers
 
 
@@ -32,13 +31,13 @@ class ElasticRunnerV1(ElasticModelRunner):
     logits_guard: LogitsGuard
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
-        runner_v1.install()
+        replacements.install()
         super().__init__(config, device)  # type: ignore[call-arg]  # mixin
 
     def load_elastic_model(self) -> torch.nn.Module:
         model = super().load_elastic_model()
         if hasattr(self, "drafter"):
-            runner_v1.patch_drafter(self.drafter, self.vllm_config, self._load_draft_model)
+            replacements.patch_drafter(self.drafter, self.vllm_config, self._load_draft_model)
         return model
 
     def init_expert_state(self) -> None:
@@ -105,7 +104,7 @@ class ElasticRunnerV1(ElasticModelRunner):
         return self.logits_guard.end_step(output, None if drafts is None else drafts.num_draft_tokens)
 
     def _sample(self, logits: torch.Tensor | None, spec_decode_metadata: Any) -> Any:
-        with runner_v1.requested_logprobs(self.sampler, self.input_batch):
+        with replacements.requested_logprobs(self.sampler, self.input_batch):
             return super()._sample(logits, spec_decode_metadata)  # type: ignore[misc]  # mixin
 
     def _clear_request_state(self) -> None:

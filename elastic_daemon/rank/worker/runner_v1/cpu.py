@@ -6,8 +6,8 @@ import torch
 from vllm.config import VllmConfig
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 
-from elastic_daemon.patches.runner_v1 import fix_cpu_rejection_sampler
 from elastic_daemon.rank.worker.runner_v1.base import ElasticRunnerV1
+from elastic_daemon.rank.worker.runner_v1.replacements import fix_cpu_rejection_sampler
 
 
 class ElasticCPUModelRunner(ElasticRunnerV1, CPUModelRunner):

@@ -6,8 +6,8 @@ from typing import Any
 
 from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.worker.runner_v1.base import ElasticRunnerV1
-from elastic_daemon.vllm_compat.overrides import override_attrs
 
 
 class ElasticGPUModelRunner(ElasticRunnerV1, GPUModelRunner):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from elastic_daemon.node.zygote.imports import import_engine
-from elastic_daemon.vllm_compat.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
+from elastic_daemon.vllm_compat.imports.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
 
 
 class Capture:

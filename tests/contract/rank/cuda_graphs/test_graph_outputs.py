@@ -11,7 +11,7 @@ from vllm.compilation import breakable_cudagraph
 from vllm.model_executor.layers.fused_moe.runner import moe_runner
 
 from elastic_daemon.rank.cuda_graphs.static_outputs import StaticMoEOutputs
-from elastic_daemon.vllm_compat.breakable_graphs import breakable_cudagraph_imports
+from elastic_daemon.vllm_compat.imports.breakable_graphs import breakable_cudagraph_imports
 from tests.support import fork_server
 
 LARGEST, WIDTH = 8, 3

@@ -20,12 +20,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from vllm.sampling_params import (
-    RepetitionDetectionParams,
-    RequestOutputKind,
-    SamplingParams,
-    StructuredOutputsParams,
-)
+from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind, SamplingParams, StructuredOutputsParams
 from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.engine.llm_engine import LLMEngine
 
@@ -35,7 +30,7 @@ from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.vllm_compat.config.build import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
-from elastic_daemon.vllm_compat.resume_request import restore_output_tokens, strip_prefill_results
+from elastic_daemon.vllm_compat.requests.resume_request import restore_output_tokens, strip_prefill_results
 
 CONTEXT = 256
 TOKENS = 24

@@ -16,7 +16,7 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
 from elastic_daemon.rank.engine.scheduler import ElasticScheduler
-from elastic_daemon.vllm_compat.resume_request import make_resume_params, restore_output_tokens
+from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, restore_output_tokens
 from tests.contract.rank.engine.scheduler_parts import attention, cache, sampled
 
 BLOCK = 16

@@ -14,8 +14,8 @@ from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
-from elastic_daemon.vllm_compat.request_group import get_group, set_group
-from elastic_daemon.vllm_compat.resume_request import make_resume_params
+from elastic_daemon.vllm_compat.requests.request_group import get_group, set_group
+from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params
 from tests.contract.rank.engine.scheduler_parts import sampled
 from tests.contract.rank.engine.small_scheduler import BLOCK, MODEL, make_scheduler
 

@@ -14,8 +14,8 @@ from vllm.v1.structured_output.backend_xgrammar import XgrammarBackend
 from elastic_daemon.rank.engine import grammar_isolation
 from elastic_daemon.rank.engine.structured_output import fast_forward_grammar
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.grammar_backends import RANK_STALL_S
-from elastic_daemon.vllm_compat.request_group import set_group
+from elastic_daemon.vllm_compat.requests.grammar_backends import RANK_STALL_S
+from elastic_daemon.vllm_compat.requests.request_group import set_group
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 

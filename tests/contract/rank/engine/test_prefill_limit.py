@@ -12,11 +12,11 @@ from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.engine import scheduler as scheduler_module
 from elastic_daemon.rank.engine.prefill_budget import MIN_TARGET_S, SHORT_PREFILL_TOKENS, Activity
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
-from elastic_daemon.vllm_compat.overrides import override_attrs
-from elastic_daemon.vllm_compat.resume_request import make_resume_params, restore_output_tokens
+from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, restore_output_tokens
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 from tests.contract.rank.engine.moving_blocks import MODEL
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sampled

@@ -17,7 +17,7 @@ from vllm.v1.worker import utils
 
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.rank.worker.base import ElasticWorker
-from elastic_daemon.vllm_compat.resume_request import make_resume_params, restore_output_tokens
+from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, restore_output_tokens
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from tests.contract.rank.engine.moving_blocks import World, continue_tokens
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sliding

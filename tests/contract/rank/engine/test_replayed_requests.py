@@ -17,7 +17,7 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from elastic_daemon.settings.vllm_flags import PARTLY_SUPPORTED_FLAGS, UNSUPPORTED_FLAGS
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.resume_request import RESUME_KEY, make_resume_params, strip_prefill_results
+from elastic_daemon.vllm_compat.requests.resume_request import RESUME_KEY, make_resume_params, strip_prefill_results
 from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.rank.installed import has
 

@@ -26,14 +26,18 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.rank.heartbeat import reporter
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import build_deployment
-from elastic_daemon.vllm_compat.overrides import override_attrs
-from elastic_daemon.vllm_compat.resume_request import get_resume_tokens, make_resume_params, restore_output_tokens
+from elastic_daemon.vllm_compat.requests.resume_request import (
+    get_resume_tokens,
+    make_resume_params,
+    restore_output_tokens,
+)
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 from tests.contract.rank.engine.pool_world import make_pool_worker, pool_transfer_config

@@ -11,7 +11,7 @@ from vllm.v1.structured_output import backend_outlines, backend_xgrammar, utils
 
 from elastic_daemon.rank.engine.scheduler import ElasticScheduler
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat import grammar_backends
+from elastic_daemon.vllm_compat.requests import grammar_backends
 from tests.contract.rank.engine.grammar_bench import BLOCK, GRAMMAR, Bench
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]

@@ -7,7 +7,7 @@ from vllm.v1.request import RequestStatus
 
 from elastic_daemon.controller.integrity.doubted_steps import first_step, merge_spans
 from elastic_daemon.rank.engine.scheduler import ElasticScheduler
-from elastic_daemon.vllm_compat.resume_request import ADMISSION_KEY
+from elastic_daemon.vllm_compat.requests.resume_request import ADMISSION_KEY
 from tests.contract.rank.integrity.guarded_worlds import PROMPT, SCHEDULERS, Offloading, Pooled
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]

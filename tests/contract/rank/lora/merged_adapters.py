@@ -17,8 +17,8 @@ from safetensors.torch import load_file
 from vllm.model_executor.models.qwen3_moe import Qwen3MoeAttention, Qwen3MoeSparseMoeBlock
 
 from elastic_daemon.node.runtime.fence_word import FenceWord
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.distributed.store_client import connect_store
-from elastic_daemon.vllm_compat.overrides import override_attrs
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.family_ranks import Fork
 from tests.contract.rank.tensor_parallel.tp_ranks import Outputs, Shard, generate, print_results, prompts, store_process

@@ -7,7 +7,7 @@ import torch
 from vllm.platforms import current_platform
 from vllm.v1.sample import rejection_sampler
 
-from elastic_daemon.patches.runner_v1 import fix_cpu_rejection_sampler
+from elastic_daemon.rank.worker.runner_v1.replacements import fix_cpu_rejection_sampler
 
 pytestmark = [pytest.mark.contract, pytest.mark.filterwarnings("ignore:.*reduce_op. is deprecated")]
 

@@ -17,10 +17,10 @@ VOCAB_SIZE, FILLER, TOKENS = 10, 9, 24
 def holder_classes(undo_patches):
     from vllm.v1.sample import thinking_budget_state
 
-    from elastic_daemon.patches import runner_v1
+    from elastic_daemon.rank.worker.runner_v1 import replacements
 
-    runner_v1.install()
-    return runner_v1.ResumableThinkingBudget.__base__, thinking_budget_state.ThinkingBudgetStateHolder
+    replacements.install()
+    return replacements.ResumableThinkingBudget.__base__, thinking_budget_state.ThinkingBudgetStateHolder
 
 
 def batch_of(holder_cls, markers, prompt, budgets):
@@ -78,6 +78,6 @@ def test_budget_follows_its_request_when_rows_move(holder_classes, budgets, move
 
 
 def test_long_reasoning_is_not_replayed_token_by_token():
-    from elastic_daemon.patches.runner_v1 import turning_points
+    from elastic_daemon.rank.worker.runner_v1.replacements import turning_points
 
     assert turning_points([1, *[FILLER] * 30000, 4], [1], [4, 3]) == [0, 1, 30000, 30001]

@@ -11,8 +11,8 @@ from vllm.v1.worker import gpu_model_runner
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
-from elastic_daemon.patches import runner_v1
-from elastic_daemon.vllm_compat.resume_request import make_resume_params
+from elastic_daemon.rank.worker.runner_v1 import replacements
+from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params
 from tests.contract.vllm_symbols.source_calls import calls
 
 
@@ -25,7 +25,7 @@ def test_model_runner_builds_request_states_by_their_global_name() -> None:
 
 
 def test_request_states_start_with_the_output_of_a_resumed_request(undo_patches: None) -> None:
-    runner_v1.install()
+    replacements.install()
     (call,) = calls(GPUModelRunner._update_states, "CachedRequestState")
     keywords = {str(keyword.arg): None for keyword in call.keywords}
     assert {"sampling_params", "output_token_ids", "prompt_token_ids"} <= keywords.keys()

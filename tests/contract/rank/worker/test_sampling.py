@@ -11,7 +11,7 @@ import torch
 from torch._dynamo.utils import counters
 from vllm.v1.sample import sampler
 
-from elastic_daemon.patches import runner_v1
+from elastic_daemon.rank.worker.runner_v1 import replacements
 
 pytestmark = pytest.mark.contract
 
@@ -27,8 +27,8 @@ def test_vllm_calls_the_rank_function_by_its_global_name() -> None:
 
 
 def test_token_ranks_are_correct_and_not_compiled(undo_patches: None) -> None:
-    runner_v1.install()
-    runner_v1.install()
+    replacements.install()
+    replacements.install()
     counters.clear()
     logprobs = torch.tensor([[-1.0, -2.0, -3.0], [-3.0, -1.0, -2.0]])
     ranks = sampler.batched_count_greater_than(logprobs, torch.tensor([[-2.0], [-1.0]]))

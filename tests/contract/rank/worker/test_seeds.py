@@ -12,10 +12,10 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.sample.ops.topk_topp_sampler import TopKTopPSampler
 from vllm.v1.worker.gpu_input_batch import InputBatch
 
-from elastic_daemon.patches.runner_v1 import ResumableRequestState
 from elastic_daemon.rank.worker.runner_v1 import seeds
 from elastic_daemon.rank.worker.runner_v1.base import ElasticRunnerV1
-from elastic_daemon.vllm_compat.resume_request import make_resume_params
+from elastic_daemon.rank.worker.runner_v1.replacements import ResumableRequestState
+from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params
 
 pytestmark = pytest.mark.contract
 

@@ -9,7 +9,6 @@ import pytest
 import structlog
 from vllm.config import CompilationMode, CUDAGraphMode
 
-from elastic_daemon.vllm_compat.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.config.cuda_graphs import (
@@ -20,6 +19,7 @@ from elastic_daemon.vllm_compat.config.cuda_graphs import (
     piecewise_graphs_have_collectives,
     split_graphs_at_moe,
 )
+from elastic_daemon.vllm_compat.imports.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 import structlog
 from transformers import ZayaConfig
-from vllm.config import EngramConfig
+from vllm.config import EngramConfig, EPLBConfig
 from vllm.config.attention import HiSparseConfig
 from vllm.config.watermarking import WatermarkConfig
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.by_version import OPTIONS_SINCE_0_36, VLLM
 from elastic_daemon.vllm_compat.config import feature_checks
 from elastic_daemon.vllm_compat.config.build import build_deployment
 from elastic_daemon.vllm_compat.config.rank import get_required_config
@@ -128,9 +128,10 @@ def test_hybrid_kv_cache_is_kept_for_convolutions(options, hits, at_risk):
     assert sum(line.get("flag") == "--disable-hybrid-kv-cache-manager" for line in logs) == replaced
 
 
-def test_draft_redundant_experts_option_is_cleared():
+def test_draft_redundant_experts_option_is_cleared(monkeypatch):
     """vLLM 0.35 would demand --enable-eplb for it, even if that flag is given."""
-    eplb_config = SimpleNamespace(draft_num_redundant_experts=0)
+    monkeypatch.setattr(type(VLLM), "missing_options", OPTIONS_SINCE_0_36)
+    eplb_config = SimpleNamespace(**vars(EPLBConfig()) | {"draft_num_redundant_experts": 0})
     with structlog.testing.capture_logs() as logs:
         feature_checks.check_eplb_config(eplb_config, single_process=False)
     assert eplb_config.draft_num_redundant_experts is None

@@ -29,6 +29,7 @@ needs_runner_v1 = pytest.mark.skipif(not VLLM.has_runner_v1, reason="this vLLM h
 
 def configured(adapters: object = None, **fields: Any) -> Any:
     speculative = {"method": "mtp", "rejection_sample_method": "standard", "num_speculative_tokens": 2}
+    speculative |= {"draft_enable_eplb": True}
     speculative |= {"num_speculative_tokens_per_batch_size": None, "enable_adaptive_verification": False, **fields}
     return SimpleNamespace(
         device_config=SimpleNamespace(device_type="cuda"),
@@ -90,7 +91,8 @@ def test_all_ranks_draft_the_same_number_of_tokens(ranks: int, replaced: bool) -
     assert [line["event"] for line in logs] == ["flag_replaced"] * replaced
 
 
-def test_draft_enable_eplb_is_ignored() -> None:
+def test_draft_enable_eplb_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(type(VLLM), "missing_options", {})
     with structlog.testing.capture_logs() as logs:
         check_speculative_config(configured(draft_enable_eplb=False), 2)
     assert [line["event"] for line in logs] == ["flag_without_effect"]

@@ -8,7 +8,7 @@ import pytest
 
 from elastic_daemon.errors import ConfigError, StartError, explain_import_errors
 from elastic_daemon.patches import registry
-from elastic_daemon.vllm_compat import optional_packages
+from elastic_daemon.vllm_compat.imports import optional_packages
 
 
 @pytest.fixture

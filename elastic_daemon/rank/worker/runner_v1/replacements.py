@@ -22,9 +22,9 @@ from vllm.v1.worker import gpu_model_runner
 from vllm.v1.worker.gpu_input_batch import CachedRequestState
 
 from elastic_daemon import patches
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.vllm_compat.config.speculative import DraftModelLoader, build_draft_config
-from elastic_daemon.vllm_compat.overrides import override_attrs
-from elastic_daemon.vllm_compat.resume_request import get_resume_tokens
+from elastic_daemon.vllm_compat.requests.resume_request import get_resume_tokens
 
 EMBEDDING_PLACEHOLDER = 0
 """The token id that vLLM's scheduler uses in place of a prompt embedding."""

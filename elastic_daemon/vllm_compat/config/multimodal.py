@@ -21,9 +21,9 @@ from vllm.v1.core.sched import output as scheduler_output
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.flag_warnings import warn_replaced
-from elastic_daemon.vllm_compat.gpuless import is_gpuless
-from elastic_daemon.vllm_compat.optional_packages import hidden_packages
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_replaced
+from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
+from elastic_daemon.vllm_compat.imports.optional_packages import hidden_packages
 
 IMPORT_ERROR_MARKERS = ("failed to be inspected", "torchvision")
 """Fragments of the errors that vLLM and transformers raise when they cannot import a model's code."""

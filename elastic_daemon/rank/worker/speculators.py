@@ -16,8 +16,8 @@ from vllm.v1.worker.gpu.spec_decode.standalone_ar.speculator import StandaloneAR
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.vllm_compat.config.speculative import DraftModelLoader, build_draft_config
-from elastic_daemon.vllm_compat.overrides import override_attrs
 
 SUPPORTED_SPECULATORS = (EagleSpeculator, MTPSpeculator, StandaloneARSpeculator)
 """These load their draft model through the functions that `_use_loader` replaces."""
