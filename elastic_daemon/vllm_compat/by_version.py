@@ -49,6 +49,8 @@ class Vllm032:
     """The mode that a model sees during a full-graph capture. Sparse attention takes shortcuts in other modes."""
     preemption_stats_attr = "log_stats"
     """The scheduler attribute that enables preemption statistics."""
+    prefill_chunk_method = "_reserve_prefill_lookahead"
+    """The scheduler method that has the last word on the size of a chunk."""
     batch_variant_layers = "routers and quantized layers"
     """Layers whose GPU kernels depend on the batch size even with batch invariance on."""
     needs_scheduler_fixes = True
@@ -120,6 +122,10 @@ class Vllm032:
     def get_state_checkpoint_blocks(self, step: SchedulerOutput) -> list[int]:
         """Return the blocks, owned by no request, to which this step writes mid-prompt recurrent states."""
         return []
+
+    def get_prefill_chunk_alignment(self, scheduler: Scheduler) -> int:
+        """Return the multiple of tokens to which vLLM rounds down the end of a chunk within a prompt."""
+        return 1
 
     def clear_previous_step(self, scheduler: Scheduler) -> None:
         """Make the scheduler treat no request as continuing from the previous step."""
@@ -240,6 +246,7 @@ class Vllm036(Vllm035):
     """vLLM 0.36, supported on GPUs only."""
 
     missing_options: ClassVar[Mapping[str, object]] = {}
+    prefill_chunk_method = "_clip_prefill_chunk_end"
     scaled_down_models_tested = False
 
     def get_user_cudagraph_mode(self, compilation: CompilationConfig) -> CUDAGraphMode | None:
@@ -266,6 +273,9 @@ class Vllm036(Vllm035):
     def get_state_checkpoint_blocks(self, step: SchedulerOutput) -> list[int]:
         groups = (step.mamba_prefill_checkpoints or {}).values()
         return [block for by_request in groups for _, block in by_request.values()]
+
+    def get_prefill_chunk_alignment(self, scheduler: Scheduler) -> int:
+        return int(scheduler.prefill_chunk_alignment)
 
     def get_offload_context(self, state: Any) -> Any:
         return state.make_req_context()

@@ -199,8 +199,15 @@ class ElasticScheduler(FairScheduler):
         streaming = any(request.num_output_tokens and not _needs_long_prefill(request) for request in admitted)
         return Activity(streaming, bool(self._recomputing_req_ids))
 
-    def _reserve_prefill_lookahead(self, request: Request, computed: int, num_tokens: int) -> int:
-        """Apply the prefill budget. vLLM calls this last when it sizes a chunk, for running and waiting requests.
+    def _clip_prefill_chunk_end(self, request: Request, computed: int, num_tokens: int) -> int:
+        """vLLM calls this last when it sizes a chunk, for running and waiting requests."""
+        num_tokens = self._apply_prefill_budget(request, computed, num_tokens)
+        return int(getattr(super(), VLLM.prefill_chunk_method)(request, computed, num_tokens))
+
+    _reserve_prefill_lookahead = _clip_prefill_chunk_end  # its name before vLLM 0.36
+
+    def _apply_prefill_budget(self, request: Request, computed: int, num_tokens: int) -> int:
+        """Return how many of a chunk's tokens fit in the budget.
 
         New prompts share the budget, because they would lengthen the same steps. A smaller token budget for the whole
         step would not do: a long prompt would use it up, and short or loaded requests would wait until it is done.
@@ -209,10 +216,11 @@ class ElasticScheduler(FairScheduler):
             whole_images = request.has_encoder_inputs and self.scheduler_config.disable_chunked_mm_input
             if self._is_limited and not whole_images:
                 left = self._prefill_budget.tokens - sum(self._prefill_chunks.values())
-                alignment = self.block_size if self.kv_cache_config.has_mamba_layers else 1
+                state_interval = self.block_size if self.kv_cache_config.has_mamba_layers else 1
+                alignment = math.lcm(state_interval, VLLM.get_prefill_chunk_alignment(self))
                 num_tokens = fit_chunk(computed, num_tokens, left, alignment)
             self._prefill_chunks[request.request_id] = num_tokens
-        return int(super()._reserve_prefill_lookahead(request, computed, num_tokens))
+        return num_tokens
 
     def _reorder_migrated_requests(self) -> None:
         """Sort the waiting queue, because migrated requests have already waited on another rank.

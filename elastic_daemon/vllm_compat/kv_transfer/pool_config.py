@@ -20,7 +20,7 @@ from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import OPTIONS_KEY, PoolOptions, PoolSpec
 from elastic_daemon.vllm_compat.lora import LoRAAdapter
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
-from elastic_daemon.vllm_compat.versions import V0_36, get_vllm_version
+from elastic_daemon.vllm_compat.versions import get_vllm_version
 
 SHARED_HASH_PREFIX: Final = "sha256"
 """vLLM seeds its other block hashes randomly in each process, unless PYTHONHASHSEED is set."""
@@ -31,7 +31,6 @@ def find_pool_refusal(config: VllmConfig) -> str:
     model, cache, transfer = config.model_config, config.cache_config, config.kv_transfer_config
     algorithm = cache.prefix_caching_hash_algo
     problems = {
-        f"vLLM {V0_36} has another interface for KV offloading": get_vllm_version() == V0_36,
         "the model has recurrent layers": model.is_hybrid or model.is_attention_free or model.has_inner_state,
         "the model is not a decoder that generates text": model.is_encoder_decoder or model.runner_type != "generate",
         "a rank can have only one KV connector, and it has NixlConnector": uses_remote_kv(transfer),

@@ -63,6 +63,8 @@ class PoolLoadSpec(LoadStoreSpec):
 
 
 class PoolSpec(OffloadingSpec):
+    extra_config_keys = frozenset({OPTIONS_KEY})  # vLLM 0.36 refuses options that a spec does not declare
+
     def __init__(self, config: OffloadingConfig) -> None:
         super().__init__(config)
         self.options: PoolOptions = config.extra_config[OPTIONS_KEY]
@@ -102,6 +104,18 @@ class PoolManager(OffloadingManager):
 
     def get_load_source(self, key: OffloadKey, req_context: ReqContext) -> CacheHitSource:
         return CacheHitSource.HOST
+
+    def commit_hits(
+        self, keys: Collection[OffloadKey], req_context: ReqContext
+    ) -> dict[OffloadKey, CacheHitSource] | None:
+        """Takes the place of `get_load_source` in vLLM 0.36. It pins nothing, because every read is verified."""
+        return {key: self.get_load_source(key, req_context) for key in keys} or None
+
+    def on_step_end(self, context: Any) -> Any:
+        """Tell vLLM 0.36 that there is no pending work, and nothing to report."""
+        from vllm.v1.kv_offload.base import StepResult
+
+        return StepResult()
 
     def prepare_load(self, keys: Collection[OffloadKey], req_context: ReqContext) -> PoolLoadSpec:
         """Locate blocks that were just looked up. A slot that is reused before the read fails its checksum."""

@@ -78,6 +78,15 @@ OFFLOADING = (
     ),
     ReliedOn(_MOVES, "reports failed loads with the next step", attributes=("_failed_recving",), since=V0_35),
     ReliedOn(_MOVES, "reports loads that never started", attributes=("_rejected_loads",), since=V0_36),
+    ReliedOn(
+        f"{_KEPT}.base.OffloadingManager.commit_hits",
+        "the KV pool has it",
+        ("self", "keys", "req_context"),
+        since=V0_36,
+    ),
+    ReliedOn(f"{_KEPT}.base.OffloadingManager.on_step_end", "the KV pool has it", ("self", "context"), since=V0_36),
+    ReliedOn(f"{_KEPT}.base.StepResult", "the KV pool returns an empty one", since=V0_36),
+    ReliedOn(f"{_KEPT}.base.OffloadingSpec.extra_config_keys", "declares the KV pool's options", since=V0_36),
     ReliedOn(f"{_KEPT}.cpu.spec.CPUOffloadingSpec", "keeps blocks in the memory of a rank", attributes=("num_chunks",)),
     ReliedOn(
         _SCHEDULER,

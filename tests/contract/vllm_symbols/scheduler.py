@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
-from tests.contract.vllm_symbols.relied_on import ReliedOn
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _SCHED = "vllm.v1.core.sched"
 _GRAMMARS = "vllm.v1.structured_output"
@@ -128,10 +128,19 @@ SCHEDULER = (
         ("self",),
         since=V0_35,
     ),
+    *since_0_36(
+        ReliedOn(
+            f"{_SCHED}.scheduler.Scheduler._reserve_prefill_lookahead",
+            "extended: has the last word on the size of a chunk, so it applies the prefill budget",
+            ("self", "request", "num_computed_tokens", "num_new_tokens"),
+        ),
+        symbol=f"{_SCHED}.scheduler.Scheduler._clip_prefill_chunk_end",
+    ),
     ReliedOn(
-        f"{_SCHED}.scheduler.Scheduler._reserve_prefill_lookahead",
-        "extended: has the last word on the size of a chunk, so it applies the prefill budget",
-        ("self", "request", "num_computed_tokens", "num_new_tokens"),
+        f"{_SCHED}.scheduler.Scheduler",
+        "the prefill budget allows at least one aligned chunk",
+        attributes=("prefill_chunk_alignment",),
+        since=V0_36,
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._get_local_prefix_cache_hit",

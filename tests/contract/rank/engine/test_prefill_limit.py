@@ -17,9 +17,11 @@ from elastic_daemon.rank.engine import scheduler as scheduler_module
 from elastic_daemon.rank.engine.prefill_budget import MIN_TARGET_S, SHORT_PREFILL_TOKENS, Activity
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, restore_output_tokens
+from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 from tests.contract.rank.engine.moving_blocks import MODEL
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
+from tests.contract.rank.installed import needs
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
@@ -131,3 +133,12 @@ def test_migrated_request_reports_what_it_recomputed(config, monkeypatch):
     rank.step()
     stats = rank.prefills[MOVED]
     assert (stats.num_local_cached_tokens, stats.num_external_cached_tokens, stats.num_computed_tokens) == (32, 0, 70)
+
+
+@needs(V0_36)
+def test_small_budget_still_allows_one_chunk_of_the_size_that_the_kernels_need(config, monkeypatch):
+    rank = Rank(config, monkeypatch)
+    rank.scheduler.prefill_chunk_alignment = 512
+    rank.scheduler.group_activity = Activity(streaming=True)
+    rank.add(MOVED, LONG, output=[1])
+    assert rank.step() == {MOVED: 512}
