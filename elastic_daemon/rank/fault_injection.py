@@ -22,7 +22,8 @@ import socketserver
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
+from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,8 @@ import structlog
 import torch
 
 from elastic_daemon import patches
-from elastic_daemon.rank.integrity.model_weights import iter_loaded_weights, iter_modules
+from elastic_daemon.rank.integrity.model_weights import iter_loaded_weights, iter_modules, iter_packed_layers
+from elastic_daemon.vllm_compat.onednn import PackedMatrix
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.wire.corruption_fault import FAULT_VARIABLE, Corruption, Damage, Injection, socket_path
 
@@ -117,10 +119,7 @@ def _corrupt(worker: Any, corruption: Corruption) -> Injection:
         return Injection(started)
     limit = 1 if corruption.damage == "bit" else None
     if corruption.target == "dense":
-        name, weights = _find_dense_weights(runner.get_model(), layers, corruption.tensor)
-        is_opaque = name.endswith(".packed_weight") and weights.dtype == torch.uint8  # oneDNN's memory
-        _overwrite(weights.view(runner.model_config.dtype) if is_opaque else weights, corruption.damage)
-        return Injection(started, (name,))
+        return Injection(started, (_corrupt_dense(runner.get_model(), layers, corruption),))
     layer = corruption.layer
     filled = [slot for slot, expert in enumerate(worker.get_shard_expert_map()[layer]) if expert >= 0]
     slots = filled[:limit] if corruption.slot is None else [corruption.slot]
@@ -130,12 +129,31 @@ def _corrupt(worker: Any, corruption: Corruption) -> Injection:
     return Injection(started, (layers[layer].layer_name,), tuple((layer, slot) for slot in slots))
 
 
-def _find_dense_weights(model: torch.nn.Module, layers: list[Any], part: str) -> tuple[str, torch.Tensor]:
-    experts = {weights.data_ptr() for layer in layers for weights in layer.get_expert_weights()}
+def _corrupt_dense(model: torch.nn.Module, moe_layers: list[Any], corruption: Corruption) -> str:
+    """Return the name of the damaged weights."""
+    experts = {weights.data_ptr() for layer in moe_layers for weights in layer.get_expert_weights()}
     for name, weights in iter_loaded_weights(iter_modules([model])):
-        if part in name and weights is not None and weights.numel() and weights.data_ptr() not in experts:
-            return name, weights.data
-    raise LookupError(f"no dense tensor has {part!r} in its name")
+        if corruption.tensor in name and weights.numel() and weights.data_ptr() not in experts:
+            _overwrite(weights.data, corruption.damage)
+            return name
+    for name, layer, matrix in iter_packed_layers(iter_modules([model])):
+        if corruption.tensor in name and hasattr(layer, "cpu_linear"):
+            layer.cpu_linear = make_damaged_linear(layer, matrix, corruption.damage)
+            return name
+    raise LookupError(f"no dense tensor has {corruption.tensor!r} in its name")
+
+
+def make_damaged_linear(layer: torch.nn.Module, matrix: PackedMatrix, damage: Damage) -> Callable[..., torch.Tensor]:
+    """Return a `cpu_linear` that uses a damaged copy of the weights, because oneDNN's memory is out of reach."""
+    intact = replace(matrix, multiply=partial(layer.cpu_linear, weight=layer.weight, bias=None))
+
+    @cache
+    def get_damaged() -> torch.Tensor:  # at the first use, because only the main thread may call the handler
+        weights = intact.read(0, matrix.rows)
+        _overwrite(weights, damage)
+        return weights.T
+
+    return lambda x, weight, bias: torch.nn.functional.linear(x, get_damaged(), bias)
 
 
 def _overwrite(weights: torch.Tensor, damage: Damage) -> None:

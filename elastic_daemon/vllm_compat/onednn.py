@@ -1,114 +1,63 @@
-"""Finds the packed weights of a linear layer on CPU, which vLLM keeps only inside a oneDNN handler.
+"""Reads the weights of a linear layer on CPU, which vLLM keeps only inside a oneDNN handler.
 
-Neither library exports their address, so it is read from the C++ objects. That is done only if the same procedure finds
-known matrices, and pointers are followed in a system call, which returns an error where this process would crash.
+Neither library exports that memory, so the layer multiplies rows of the identity matrix. Each output is then one weight
+plus zeros: nothing is rounded, and neither the number of threads nor the order of the sum can change it.
 """
 
 from __future__ import annotations
 
-import ctypes
-import functools
-import inspect
-import math
-import os
-import secrets
-import struct
-from types import ModuleType
-from typing import Any
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
 
 import torch
+from vllm.model_executor.layers.utils import dispatch_cpu_unquantized_gemm
 
-Handler = Any  # a CPUDNNLGEMMHandler; its module depends on vLLM's version
-
-# Offsets in words of 8 bytes.
-HANDLER_FIRST_ARGUMENT = 8  # in DNNLMatMulPrimitiveHandler: the first node of the unordered_map `memory_cache_`
-MEMORY_DIMS, MEMORY_DTYPE, MEMORY_PADDED_DIMS = 4, 16, 17  # in dnnl_memory, which contains its descriptor
-MEMORY_STRIDES, MEMORY_NUM_BLOCKS, MEMORY_BLOCKS, MEMORY_BLOCK_DIMS, MEMORY_STORAGES = 43, 55, 56, 68, 99
-STORAGE_DATA = 6  # in cpu_memory_storage_t
-
-DNNL_ARG_WEIGHTS = 33
-MAX_ARGUMENTS = 16
-ELEMENT_BYTES = {1: 2, 2: 2, 3: 4, 5: 1}  # by dnnl_data_type_t: f16, bf16, f32, s8
-ROW_BYTES = 1024
-PROBE_ROWS = (30, 100, 170, 240)
+INT8_INPUT: Final = 64.0
+"""Takes the place of 1 in a layer that quantizes its input, because a large static scale would round 1 to zero."""
 
 
-def is_handler(value: object) -> bool:
-    return hasattr(value, "handler_tensor")
+@dataclass(frozen=True)
+class PackedMatrix:
+    """The weights of one layer, [rows, columns], with one row for each of its inputs."""
+
+    multiply: Callable[[torch.Tensor], torch.Tensor]
+    rows: int
+    columns: int
+    dtype: torch.dtype  # of the layer's inputs and outputs
+    unit: float = 1.0
+
+    def read(self, start: int, count: int) -> torch.Tensor:
+        """Return `count` rows, scaled if they are quantized. Call this from the thread that runs the model."""
+        identity = torch.zeros(count, self.rows, dtype=self.dtype, device="cpu")
+        identity.diagonal(start).fill_(self.unit)
+        return self.multiply(identity).add_(0.0)  # turns -0 into 0
 
 
-def get_packed_weights(handler: Handler) -> torch.Tensor | None:
-    """Return a view of the bytes that the handler's kernel reads, or None if this build stores them differently."""
-    ops = inspect.getmodule(type(handler))
-    return _find_weights(handler) if ops is not None and _is_layout_known(ops) else None
+def finish_packing(module: torch.nn.Module) -> None:
+    """Pack an embedding now. Since 0.35, vLLM waits for its first use as the LM head, which may follow the warm-up."""
+    if "cpu_linear" in vars(module) and module.cpu_linear is None:
+        dispatch_cpu_unquantized_gemm(module, remove_weight=False)
 
 
-@functools.cache
-def _is_layout_known(ops: ModuleType) -> bool:
-    # A wrong offset may yield a stale pointer, which can be right by chance, but hardly for several live handlers.
-    probes = [_create_probe(ops, rows) for rows in PROBE_ROWS]
-    return all(
-        (found := _find_weights(handler)) is not None and torch.isin(negated, -found.view(torch.float32)).all()
-        for handler, negated in probes
-    )
+def iter_cpu_linear_state(module: torch.nn.Module) -> Iterator[Any]:
+    """Yield what an unquantized layer multiplies with in place of its parameter, which is empty or unused."""
+    for cell in getattr(vars(module).get("cpu_linear"), "__closure__", None) or ():
+        yield cell.cell_contents
 
 
-def _create_probe(ops: ModuleType, rows: int) -> tuple[Handler, torch.Tensor]:
-    """Return a handler that has the only copy of its weights, and their negation."""
-    start = 1 + secrets.randbelow(1 << 23)  # exact in float32
-    weight = torch.arange(start, start + rows * 70, dtype=torch.float32, device="cpu").view(rows, 70)
-    handler = ops.create_onednn_mm(weight.t())
-    return handler, weight.neg_()  # in place, so that a stale pointer to the input finds other values
-
-
-def _find_weights(handler: Handler) -> torch.Tensor | None:
-    try:
-        memory = _read_words(_find_argument(int(handler.handler_tensor), DNNL_ARG_WEIGHTS), MEMORY_STORAGES + 1)
-        if memory[MEMORY_DIMS : MEMORY_DIMS + 2] != (handler.k, handler.n):
-            return None
-        size = _count_elements(memory) * ELEMENT_BYTES[_as_int(memory[MEMORY_DTYPE])]
-        (storage,) = _read_words(memory[MEMORY_STORAGES], 1)
-        address = _read_words(storage, STORAGE_DATA + 1)[STORAGE_DATA]
-        for end in (address, address + size - 8):
-            _read_words(end, 1)
-    except (OSError, LookupError, ArithmeticError):
-        return None
-    content = (ctypes.c_uint8 * size).from_address(address)
-    vars(content)["owner"] = handler  # the tensor keeps `content` alive, and so the memory
-    return torch.frombuffer(content, dtype=torch.uint8).view(-1, math.gcd(size, ROW_BYTES))
-
-
-def _find_argument(handler: int, argument: int) -> int:
-    """Return the address of an argument's dnnl_memory. Raises LookupError or OSError."""
-    node = _read_words(handler, HANDLER_FIRST_ARGUMENT + 1)[HANDLER_FIRST_ARGUMENT]
-    for _ in range(MAX_ARGUMENTS):
-        node, key, memory = _read_words(node, 3)
-        if _as_int(key) == argument:
-            return memory
-    raise LookupError(argument)
-
-
-def _count_elements(memory: tuple[int, ...]) -> int:
-    """Return the size of a blocked matrix with its padding, as `dnnl_memory_desc_get_size` computes it."""
-    outer = list(memory[MEMORY_PADDED_DIMS : MEMORY_PADDED_DIMS + 2])
-    for index in range(_as_int(memory[MEMORY_NUM_BLOCKS])):
-        outer[memory[MEMORY_BLOCK_DIMS + index]] //= memory[MEMORY_BLOCKS + index]
-    spans = [count * memory[MEMORY_STRIDES + dim] for dim, count in enumerate(outer) if count > 1]
-    return max(spans, default=math.prod(memory[MEMORY_PADDED_DIMS : MEMORY_PADDED_DIMS + 2]))
-
-
-def _as_int(word: int) -> int:
-    """Return the C int at the start of a word."""
-    return word & 0xFFFFFFFF
-
-
-def _read_words(address: int, count: int) -> tuple[int, ...]:
-    """Read through a pipe. Raises OSError if the memory is not mapped."""
-    reader, writer = os.pipe()
-    try:
-        if os.write(writer, (ctypes.c_uint64 * count).from_address(address)) < 8 * count:
-            raise OSError("the memory is only partly mapped")
-        return struct.unpack(f"{count}Q", os.read(reader, 8 * count))
-    finally:
-        os.close(reader)
-        os.close(writer)
+def find_packed_matrix(module: torch.nn.Module) -> PackedMatrix | None:
+    """Return the module's weights if a oneDNN handler has them."""
+    for handler in iter_cpu_linear_state(module):
+        if hasattr(handler, "handler_tensor"):  # the module of its class depends on vLLM's version
+            return PackedMatrix(
+                lambda x: module.cpu_linear(x, module.weight, None), handler.k, handler.n, module.weight.dtype
+            )
+    for method in (vars(module).get("quant_method"), vars(module).get("scheme")):
+        for kernel in getattr(method, "__dict__", {}).values():
+            if (int8 := getattr(kernel, "dnnl_handler", None)) is not None:
+                return PackedMatrix(
+                    partial(kernel.apply_weights, module), int8.k, int8.n, module.params_dtype, INT8_INPUT
+                )
+    return None

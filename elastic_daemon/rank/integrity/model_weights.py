@@ -23,7 +23,7 @@ from elastic_daemon.rank.experts.slots import ExpertSlots
 from elastic_daemon.rank.integrity.references import SlotReferences
 from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.rank.lora.manager import ElasticWorkerLoRAManager
-from elastic_daemon.vllm_compat import onednn
+from elastic_daemon.vllm_compat.onednn import PackedMatrix, find_packed_matrix, finish_packing, iter_cpu_linear_state
 
 log = structlog.get_logger(__name__)
 
@@ -32,6 +32,7 @@ CONSTANT_NAME = re.compile(
     r"|^(W_U?[KV]|pe$|pos_embed$|pos_enc$|positional_embedding$|mask_hidden$)"
 )
 SCRATCH_NAME = re.compile(r"workspace|scratch|buf(fer)?s?($|_)|scale_cache|_stacked$")  # the last are LoRA slots
+PACKED_NAME = "packed_weight"
 
 NamedTensors = Iterator[tuple[str, torch.Tensor]]
 
@@ -43,27 +44,24 @@ def iter_modules(models: Iterable[torch.nn.Module]) -> Iterator[tuple[str, torch
             yield name and f"{name}.", module
 
 
-def iter_loaded_weights(
-    modules: Iterable[tuple[str, torch.nn.Module]],
-) -> Iterator[tuple[str, torch.Tensor | None]]:
-    """Yield the tensors that are final once the model is loaded, and None for those that cannot be located."""
+def iter_loaded_weights(modules: Iterable[tuple[str, torch.nn.Module]]) -> NamedTensors:
+    """Yield the tensors that are final once the model is loaded."""
     for prefix, module in modules:
         for name, parameter in module.named_parameters(recurse=False):
             if not SCRATCH_NAME.search(name):
                 yield prefix + name, parameter
-        for state in _iter_cpu_kernel_state(module):
+        for state in iter_cpu_linear_state(module):
             if isinstance(state, torch.Tensor):
-                yield f"{prefix}packed_weight", state
-            elif onednn.is_handler(state):
-                yield f"{prefix}packed_weight", onednn.get_packed_weights(state)
+                yield prefix + PACKED_NAME, state
 
 
-def _iter_cpu_kernel_state(module: torch.nn.Module) -> Iterator[object]:
-    """Yield what the module's matrix multiplication uses in place of its parameter, which is empty or unused."""
-    attributes = vars(module)
-    yield from (cell.cell_contents for cell in getattr(attributes.get("cpu_linear"), "__closure__", None) or ())
-    for method in (attributes.get("quant_method"), attributes.get("scheme")):
-        yield from (getattr(kernel, "dnnl_handler", None) for kernel in getattr(method, "__dict__", {}).values())
+def iter_packed_layers(
+    modules: Iterable[tuple[str, torch.nn.Module]],
+) -> Iterator[tuple[str, torch.nn.Module, PackedMatrix]]:
+    """Yield the layers whose weights are in oneDNN's memory, with the name and the content of these weights."""
+    for prefix, module in modules:
+        if (matrix := find_packed_matrix(module)) is not None:
+            yield prefix + PACKED_NAME, module, matrix
 
 
 def iter_derived_constants(modules: Iterable[tuple[str, torch.nn.Module]]) -> NamedTensors:
@@ -116,23 +114,34 @@ class ModelWeightChecker(WeightChecker):
         # A view of a slot changes with the slot.
         self._slot_storages = {part.untyped_storage().data_ptr() for _, weights in experts for part in weights.values()}
         self._covered: set[tuple[int, int]] = set()
+        self._packed_layers: set[torch.nn.Module] = set()
         self.unchecked: set[str] = set()  # weights whose memory is out of reach, or shared in turns
-        self._add_new(iter_loaded_weights(iter_modules(models)))
+        self._add_loaded(list(iter_modules(models)))
 
     def add_derived_weights(self, lora_manager: ElasticWorkerLoRAManager | None) -> None:
         """Add the tensors that are only final after the warm-up."""
         modules = list(iter_modules(self._models))
-        self._add_new(chain(iter_loaded_weights(modules), iter_derived_constants(modules)))
+        self._add_loaded(modules)
+        self._add_new(iter_derived_constants(modules))
         if lora_manager is not None and (stacked := {name: t for name, t in iter_lora_slots(modules) if t.numel()}):
             self.add(adapters := AdapterReferences(stacked))
             lora_manager.observe_activations(adapters.on_activated)
         if self.unchecked:
             log.warning("weights_unchecked", count=len(self.unchecked), first=min(self.unchecked))
 
-    def _add_new(self, tensors: Iterable[tuple[str, torch.Tensor | None]]) -> None:
+    def _add_loaded(self, modules: Sequence[tuple[str, torch.nn.Module]]) -> None:
+        for _, module in modules:
+            finish_packing(module)
+        self._add_new(iter_loaded_weights(modules))
+        for name, layer, matrix in iter_packed_layers(modules):
+            if layer not in self._packed_layers:
+                self._packed_layers.add(layer)
+                self.add_packed(name, matrix)
+
+    def _add_new(self, tensors: NamedTensors) -> None:
         refilled = {buffer.untyped_storage().data_ptr() for buffer in _iter_prefetch_buffers()}
         for name, tensor in tensors:
-            if tensor is None or not _is_plain(tensor) or tensor.untyped_storage().data_ptr() in refilled:
+            if not _is_plain(tensor) or tensor.untyped_storage().data_ptr() in refilled:
                 self.unchecked.add(name)
             elif tensor.device.type == self._device.type:
                 key = tensor.data_ptr(), tensor.nbytes  # tied weights have several names

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -9,11 +10,14 @@ import torch
 
 from elastic_daemon.checkpoint.checksums import WORD_BYTES, as_words, checksum, checksum_words, get_row_bytes
 from elastic_daemon.node.expert_copies.files import Weights, as_bytes
+from elastic_daemon.vllm_compat.onednn import PackedMatrix
 
 CPU_PIECE_BYTES = 2 << 20
 GPU_PIECE_BYTES = 128 << 20  # takes a GPU longer to read than the host needs to launch the kernels
 COPIED_PIECE_BYTES = 1 << 20  # for tensors that torch copies to sum them: strided, or with rows of narrow words
 MAX_PIECE_ROWS = 1 << 17  # each takes 8 bytes of scratch memory
+PACKED_ROWS_PER_READ = 16  # a layer multiplies about this many rows while a checksum would read its weights once
+MIN_PACKED_ROWS = 32  # with fewer, the layer would mostly wait for memory
 
 
 @dataclass(frozen=True)
@@ -26,8 +30,38 @@ class Piece:
     words: torch.Tensor | None  # the same, unless the weights must be copied to be read as words
     reference: torch.Tensor  # a view, with one value per slot
 
+    @property
+    def nbytes(self) -> int:
+        return int(self.content.nbytes)
+
     def compute(self) -> torch.Tensor:
         return checksum_words(as_words(self.content) if self.words is None else self.words)
+
+
+class PackedPiece:
+    """Consecutive rows of a matrix that only its layer can read. The reference is taken from their present content."""
+
+    slots = range(1)
+
+    def __init__(self, name: str, matrix: PackedMatrix, start: int, count: int) -> None:
+        self.name, self._matrix, self._start, self._count = name, matrix, start, count
+        self.nbytes = count * _estimate_row_cost(matrix)  # of a tensor that takes as long to check
+        self.reference = self.compute()
+
+    def compute(self) -> torch.Tensor:
+        return checksum(self._matrix.read(self._start, self._count))
+
+
+def split_packed(name: str, matrix: PackedMatrix) -> Iterator[PackedPiece]:
+    """Yield pieces of equal size, the last of which may overlap, because oneDNN compiles a kernel for each size."""
+    count = min(matrix.rows, max(MIN_PACKED_ROWS, CPU_PIECE_BYTES // _estimate_row_cost(matrix)))
+    for start in range(0, matrix.rows, count):
+        yield PackedPiece(name, matrix, min(start, matrix.rows - count), count)
+
+
+def _estimate_row_cost(matrix: PackedMatrix) -> int:
+    """Return the bytes that a checksum reads in the time that one row takes, which multiplies the whole matrix."""
+    return math.ceil(matrix.rows * matrix.columns * matrix.dtype.itemsize / PACKED_ROWS_PER_READ)
 
 
 class _SplitTensor:

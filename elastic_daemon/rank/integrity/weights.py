@@ -14,7 +14,15 @@ import torch
 from elastic_daemon.errors import WeightsChanged
 from elastic_daemon.node.expert_copies.files import Weights
 from elastic_daemon.rank.integrity.pending_copy import PendingCopy
-from elastic_daemon.rank.integrity.references import BlankReferences, Piece, SlotReferences, is_blank
+from elastic_daemon.rank.integrity.references import (
+    BlankReferences,
+    PackedPiece,
+    Piece,
+    SlotReferences,
+    is_blank,
+    split_packed,
+)
+from elastic_daemon.vllm_compat.onednn import PackedMatrix
 
 
 class ScanProgress(NamedTuple):
@@ -32,7 +40,7 @@ class Damage:
 
 @dataclass
 class _Entry:
-    piece: Piece
+    piece: Piece | PackedPiece
     layer: int | None  # None outside the expert slots
     last_good_at: float
 
@@ -56,14 +64,17 @@ class WeightChecker:
         self._entries: list[_Entry] = []
         self._queued: deque[_QueuedComparison] = deque()
         self._position = 0  # of the next entry to queue
-        self.total_bytes = 0
+        self.total_bytes = 0  # like all sizes here, a measure of time: packed weights count several times
         for layer, references in enumerate(self.experts):
             self.add(references, layer)
 
     def add(self, references: SlotReferences, layer: int | None = None) -> None:
+        self._add_pieces(references.pieces, layer)
+
+    def _add_pieces(self, pieces: Sequence[Piece | PackedPiece], layer: int | None = None) -> None:
         now = time.time()
-        self._entries += [_Entry(piece, layer, now) for piece in references.pieces]
-        self.total_bytes += sum(piece.content.nbytes for piece in references.pieces)
+        self._entries += [_Entry(piece, layer, now) for piece in pieces]
+        self.total_bytes += sum(piece.nbytes for piece in pieces)
 
     def add_dense(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Take the references of tensors that never change."""
@@ -71,16 +82,22 @@ class WeightChecker:
             if tensor.numel():
                 self.add(SlotReferences({name: tensor.detach()[None]}))
 
+    def add_packed(self, name: str, matrix: PackedMatrix) -> None:
+        """Take the references of weights that only their layer can read. Add some tensor first, for `first_piece`."""
+        self._add_pieces(list(split_packed(name, matrix)))
+
     @property
     def first_piece(self) -> Piece:
         """The piece with which a pass begins: of the first expert slots, if there are any."""
-        return self._entries[0].piece
+        piece = self._entries[0].piece
+        assert isinstance(piece, Piece)
+        return piece
 
     def start_next(self, max_bytes: int) -> int:
         """Queue the next pieces of the pass, at least one, and return their size; 0 if all are queued. Never waits."""
         end, size = self._position, 0
         while end < len(self._entries):
-            piece_bytes = self._entries[end].piece.content.nbytes
+            piece_bytes = self._entries[end].piece.nbytes
             if size and size + piece_bytes > max_bytes:
                 break
             end, size = end + 1, size + piece_bytes
