@@ -155,6 +155,9 @@ class Vllm032:
         """Record that this job's blocks will never reach host memory."""
         manager.complete_store(job.keys, context, success=False)
 
+    def allow_kv_load_retry(self, request: Request) -> None:
+        """Let a request load blocks although an earlier load has failed."""
+
     def clear_pending_kv_loads(self, scheduler: Scheduler) -> None:
         """Record that no request waits for offloaded blocks any more."""
         scheduler.finished_recving_kv_req_ids.clear()
@@ -279,6 +282,9 @@ class Vllm036(Vllm035):
 
     def get_offload_context(self, state: Any) -> Any:
         return state.make_req_context()
+
+    def allow_kv_load_retry(self, request: Request) -> None:
+        request.has_failed_kv_load = False
 
     def clear_failed_kv_loads(self, connector_worker: Any) -> None:
         super().clear_failed_kv_loads(connector_worker)

@@ -102,9 +102,9 @@ class _MeteredProcessor(LogprobsProcessor):
     on_output: Callable[[LogprobsProcessor, EngineCoreOutput], None]
     unconverted: list[tuple[LogprobsProcessor, Any]]
 
-    def update_from_output(self, output: EngineCoreOutput) -> None:
+    def update_from_output(self, output: EngineCoreOutput, *packed_logprobs: Any) -> None:
         self.on_output(self, output)
-        super().update_from_output(output)
+        super().update_from_output(output, *packed_logprobs)  # since vLLM 0.36, a table and an index into it
 
     def _update_prompt_logprobs(self, prompt_logprobs_tensors: Any) -> None:
         """The copy appends to the same list later, when the list is already part of an output."""

@@ -23,6 +23,7 @@ from vllm.v1.request import Request
 
 from elastic_daemon.node.kv_pool.directory import affordable_bytes, segment_path
 from elastic_daemon.node.kv_pool.limits import MIN_TOKENS
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.kv_transfer.offloading import ElasticOffloadingConnector
 from elastic_daemon.vllm_compat.kv_transfer.pool_saver import BlockSaver
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import OPTIONS_KEY, BlockCopy, PoolManager, PoolOptions
@@ -109,6 +110,7 @@ class PoolConnector(ElasticOffloadingConnector):
         if request.request_id not in self._looked_up:
             self._looked_up.add(request.request_id)
             super().on_new_request(request)
+        VLLM.allow_kv_load_retry(request)  # retries end, because each failure discards a block
         if not self._pool_is_current:
             self._pool_is_current = True
             self._manager.pool.refresh()

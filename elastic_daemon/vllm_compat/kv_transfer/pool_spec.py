@@ -124,6 +124,9 @@ class PoolManager(OffloadingManager):
         self.loads[req_context.req_id] = locations
         return PoolLoadSpec([get_offload_group_idx(key) for key in keys], locations)
 
+    def complete_load(self, keys: Collection[OffloadKey], req_context: ReqContext) -> None:
+        """Do nothing: a load pins no block."""
+
     def prepare_store(self, *_: Any, **__: Any) -> None:
         """Decline: vLLM plans a store before its step runs, and `BlockSaver` stores after it."""
 

@@ -12,6 +12,8 @@ from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.middleware.cost_gate import CostGate
 from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY
 from elastic_daemon.frontend.openai_app import make_app, make_llm
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import has
 
 
 def make_rows(tokens, top_k):
@@ -23,6 +25,7 @@ class ScriptedClient(ElasticClient):
     def __init__(self, config):
         super().__init__(config, "inproc://input", "inproc://output", 0.0)
         self.running, self.has_work, self.aborted = {}, asyncio.Event(), asyncio.Event()
+        self.max_logprobs = config.model_config.max_logprobs
 
     async def get_supported_tasks_async(self):
         return ("generate",)
@@ -48,13 +51,17 @@ class ScriptedClient(ElasticClient):
         for output in outputs:
             if output.finished:
                 del self.running[output.request_id]
-        return EngineCoreOutputs(outputs=outputs)
+        step = EngineCoreOutputs(outputs=outputs)
+        if has(V0_36):  # one table for the step, as wide as any request needs
+            rows = make_rows([output.new_token_ids[0] for output in outputs], self.max_logprobs)
+            step.packed_logprobs = LogprobsLists(*rows, list(range(len(outputs))))
+        return step
 
     def _generate(self, request):
         params = request.sampling_params
         for position in range(params.max_tokens):
             output = EngineCoreOutput(request_id=request.request_id, new_token_ids=[40 + position % 30])
-            if params.logprobs is not None:
+            if params.logprobs is not None and not has(V0_36):
                 output.new_logprobs = LogprobsLists(*make_rows(output.new_token_ids, params.logprobs))
             if position == 0 and params.prompt_logprobs is not None:
                 rows = make_rows(request.prompt_token_ids[1:], params.prompt_logprobs)

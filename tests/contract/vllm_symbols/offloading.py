@@ -85,6 +85,12 @@ OFFLOADING = (
         since=V0_36,
     ),
     ReliedOn(f"{_KEPT}.base.OffloadingManager.on_step_end", "the KV pool has it", ("self", "context"), since=V0_36),
+    ReliedOn(
+        "vllm.v1.request.Request",
+        "cleared, to retry a load from the KV pool",
+        attributes=("has_failed_kv_load",),
+        since=V0_36,
+    ),
     ReliedOn(f"{_KEPT}.base.StepResult", "the KV pool returns an empty one", since=V0_36),
     ReliedOn(f"{_KEPT}.base.OffloadingSpec.extra_config_keys", "declares the KV pool's options", since=V0_36),
     ReliedOn(f"{_KEPT}.cpu.spec.CPUOffloadingSpec", "keeps blocks in the memory of a rank", attributes=("num_chunks",)),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.versions import V0_32
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, since_0_36
 
 _SERVE = "vllm.entrypoints"
 _RESPONSES = f"{_SERVE}.openai.responses.serving.OpenAIServingResponses"
@@ -60,7 +60,14 @@ SERVER = (
     ReliedOn(f"{_SERVE}.serve.exception_handling.error_response.sanitize_message", "wrapped: truncates"),
     ReliedOn("vllm.v1.engine.async_llm.AsyncLLM.generate", "overridden: counts the copies of a prompt"),
     ReliedOn("vllm.v1.engine.async_llm.AsyncLLM.add_request", "overridden: yields between prompts"),
-    ReliedOn("vllm.v1.engine.logprobs.LogprobsProcessor.update_from_output", "overridden: charges each output"),
+    *since_0_36(
+        ReliedOn(
+            "vllm.v1.engine.logprobs.LogprobsProcessor.update_from_output",
+            "overridden: charges each output",
+            ("self", "output"),
+        ),
+        parameters=("self", "output", "packed_logprobs", "output_idx"),
+    ),
     ReliedOn(
         "vllm.v1.engine.logprobs.LogprobsProcessor._update_prompt_logprobs",
         "overridden: deferred, and then called with slices",
