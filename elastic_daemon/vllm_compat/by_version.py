@@ -155,6 +155,10 @@ class Vllm032:
         """Record that this job's blocks will never reach host memory."""
         manager.complete_store(job.keys, context, success=False)
 
+    def free_offloaded_chunk(self, manager: Any, key: bytes, chunk: Any) -> None:
+        """Make a chunk's memory available again, after its key was removed from the eviction policy."""
+        manager._free_chunk(chunk)
+
     def allow_kv_load_retry(self, request: Request) -> None:
         """Let a request load blocks although an earlier load has failed."""
 
@@ -282,6 +286,9 @@ class Vllm036(Vllm035):
 
     def get_offload_context(self, state: Any) -> Any:
         return state.make_req_context()
+
+    def free_offloaded_chunk(self, manager: Any, key: bytes, chunk: Any) -> None:
+        manager._free_chunk(key, chunk)
 
     def allow_kv_load_retry(self, request: Request) -> None:
         request.has_failed_kv_load = False

@@ -11,6 +11,7 @@ from vllm.v1.kv_offload.cpu.manager import CPUOffloadingManager
 from vllm.v1.request import Request
 
 from elastic_daemon import patches
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 
 
@@ -45,7 +46,7 @@ class StampedOffloads:
                 manager._policy.mark_non_evictable(key)
                 manager._policy.remove(key)
                 manager._num_evictable_cache_chunks -= 1
-                manager._free_chunk(chunk)
+                VLLM.free_offloaded_chunk(manager, key, chunk)
         if (store := original(keys, req_context, **kwargs)) is not None:
             stamp = self._provenance.stamp(self._get_request(req_context))
             self._stamps.update((manager._policy.get(key).chunk_id, stamp) for key in store.keys_to_store)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, since_0_36
 
 _TRANSFER = "vllm.distributed.kv_transfer"
 _CONNECTORS = f"{_TRANSFER}.kv_connector.v1"
@@ -75,6 +75,10 @@ OFFLOADING = (
     replace(_OF_A_REQUEST, attributes=("make_req_context",), since=V0_36),
     ReliedOn(
         f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_load", "frees blocks", ("self", "keys", "req_context")
+    ),
+    *since_0_36(
+        ReliedOn(f"{_KEPT}.cpu.manager.CPUOffloadingManager._free_chunk", "drops a doubted chunk", ("self", "chunk")),
+        parameters=("self", "key", "chunk"),
     ),
     ReliedOn(_MOVES, "reports failed loads with the next step", attributes=("_failed_recving",), since=V0_35),
     ReliedOn(_MOVES, "reports loads that never started", attributes=("_rejected_loads",), since=V0_36),
