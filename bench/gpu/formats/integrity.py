@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from elastic_daemon.controller.integrity.audit_vote import audits_agree
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.fault_injection import make_damaged_linear
 from elastic_daemon.rank.integrity.audit import ArithmeticAudit
 from elastic_daemon.rank.integrity.model_weights import (
@@ -17,7 +18,6 @@ from elastic_daemon.rank.integrity.model_weights import (
     iter_modules,
     iter_packed_layers,
 )
-from elastic_daemon.vllm_compat.overrides import override_attrs
 
 
 class IntegrityChecks:
