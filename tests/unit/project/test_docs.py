@@ -38,6 +38,8 @@ API, ARCHITECTURE, CONFIGURATION, EVENTS, METRICS, OPERATIONS, PLANNING = (
 )
 
 MAX_LINE_LENGTH = 120
+MAX_CELL_LENGTH = 200
+"""Characters that a reader sees. What needs more belongs in a paragraph or a list."""
 
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
 PATH = re.compile(r"[\w.-]+(?:/[\w.-]+)*/?")
@@ -126,6 +128,13 @@ def test_generated_pages_are_up_to_date(generator: ModuleType) -> None:
 @each_document
 def test_prose_is_wrapped(path: Path) -> None:
     assert [line for line in read(path).splitlines() if len(line) > MAX_LINE_LENGTH and line[0] != "|"] == []
+
+
+@each_document
+def test_table_cells_are_short(path: Path) -> None:
+    rows = [re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", line) for line in prose(path).splitlines() if line.startswith("|")]
+    cells = [cell.strip().replace("`", "") for row in rows for cell in re.split(r"(?<!\\)\|", row)]
+    assert [cell for cell in cells if len(cell) > MAX_CELL_LENGTH] == []
 
 
 @each_document
