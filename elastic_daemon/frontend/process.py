@@ -23,8 +23,8 @@ from elastic_daemon.api.listeners import Listener, bind_private_listener, suppre
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S
+from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 from elastic_daemon.frontend.api_servers.pool import ApiServerPool
-from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher
 from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
 from elastic_daemon.frontend.requests.ledger import MAX_CRASHES, MAX_DEATHS

@@ -1,7 +1,8 @@
-"""An expendable child process that calls NVML for the watchdog: `python -m watchdog.nvml.child_main ROLE ...`.
+"""An expendable child process that calls NVML for its parent: `python -m watchdog.nvml.child_main ROLE ...`.
 
-The role `events` waits for driver events, `poll` reads all GPUs or one (`--only GPU`) at an interval, and `trial` only
-initializes NVML. The child exits with its parent, or at EOF on stdin. It writes JSON lines whose `t` is one of:
+The role `events` waits for driver events, `poll` reads all GPUs or one (`--only GPU`) at an interval, `trial` only
+initializes NVML, and `list` lists the GPUs for a starting daemon. The child exits with its parent, or at EOF on stdin.
+It writes JSON lines whose `t` is one of:
 
     opened      {driver, gpus: [{index, uuid, name, slot, missing}], unreadable: {gpu: reading},
                  unregistered: {gpu: error}, absent: [gpu], skip: [gpu], expect: [gpu]}
@@ -11,6 +12,8 @@ initializes NVML. The child exits with its parent, or at EOF on stdin. It writes
     poll        {gpus: {uuid: reading}, slow: {uuid: seconds}}: the readings that changed (see driver.py)
     event       {gpu, signal, data, at}: `at` is in CLOCK_MONOTONIC seconds
     broken      {error}: waiting for events failed, and NVML will be reinitialized
+    count       {count}: the number of GPUs that `list` is going to report
+    listed      {index, uuid, slot} or {index, error}: one of those GPUs
     failed      {error}: NVML does not work at all, and the child exits with status 3
 
 It reads one command per line, with GPU lists in the format of enumeration.py:
@@ -31,6 +34,7 @@ import math
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -38,7 +42,7 @@ from typing import Any
 import pynvml as nv
 
 from watchdog.nvml.call_page import CallPage
-from watchdog.nvml.driver import GpuDevice, GpuReadError, NvmlDriver
+from watchdog.nvml.driver import GpuDevice, GpuReadError, NvmlDriver, get_pci_bus_id, to_str
 from watchdog.nvml.enumeration import (
     INDEX_PREFIX,
     REINIT_DELAY_RANGE_S,
@@ -277,10 +281,28 @@ class PollChild(BaseChild):
         return {name: value for name, value in reading.items() if name != "error" and (name != "errors" or value)}
 
 
+def list_gpus() -> None:
+    """Report each GPU as soon as it responds, so that a hung GPU hides no other. NVML is thread-safe."""
+    nv.nvmlInit()
+    count = nv.nvmlDeviceGetCount()
+    send_message("count", count=count)
+    for index in range(count):
+        threading.Thread(target=_report_gpu, args=(index,)).start()
+
+
+def _report_gpu(index: int) -> None:
+    try:
+        handle = nv.nvmlDeviceGetHandleByIndex(index)
+        uuid = to_str(nv.nvmlDeviceGetUUID(handle))
+    except nv.NVMLError as error:
+        return send_message("listed", index=index, error=str(error))
+    send_message("listed", index=index, uuid=uuid, slot=get_pci_bus_id(handle))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m watchdog.nvml.child_main")
-    parser.add_argument("role", choices=["events", "poll", "trial"])
-    parser.add_argument("--page-fd", type=int, required=True)
+    parser.add_argument("role", choices=["events", "poll", "trial", "list"])
+    parser.add_argument("--page-fd", type=int, help="required for events and poll")
     parser.add_argument("--parent", type=int, required=True)
     parser.add_argument("--interval", type=float, default=0.25)
     parser.add_argument("--slow-reading", type=float, default=math.inf)
@@ -291,14 +313,17 @@ def main() -> None:
     args = parser.parse_args()
     die_with_parent(args.parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the parent kills its children
-    page = CallPage(args.page_fd)
     try:
         if args.role == "trial":
             nv.nvmlInit()
             nv.nvmlShutdown()
+        elif args.role == "list":
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload may signal all of the service's processes
+            list_gpus()
         elif args.role == "events":
-            EventsChild(page, args.known, args.skip, args.only).run()
+            EventsChild(CallPage(args.page_fd), args.known, args.skip, args.only).run()
         else:
+            page = CallPage(args.page_fd)
             PollChild(page, args.known, args.skip, args.only, args.interval, args.slow_reading).run(args.once)
     except nv.NVMLError as error:
         send_message("failed", error=str(error))

@@ -7,6 +7,7 @@ crashes or hangs is replaced while the others keep serving. If none is left, the
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import signal
 import socket
@@ -24,7 +25,8 @@ from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreReques
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from elastic_daemon.concurrency import BackgroundTasks
-from elastic_daemon.frontend.api_servers.handle import ApiServerHandle, ApiServerRestarter
+from elastic_daemon.frontend.api_servers.handle import ApiServerHandle
+from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 from elastic_daemon.frontend.api_servers.messages import (
     FROM_API_SERVER,
     AbortRequests,
@@ -46,7 +48,6 @@ from elastic_daemon.frontend.api_servers.messages import (
     encode_packet,
     read_packet,
 )
-from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher
 from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.http_server import DRAIN_POLL_INTERVAL_S, AdmissionStats
 from elastic_daemon.frontend.load_metrics import add_held_requests, set_cache_info, set_lora_info
@@ -57,6 +58,7 @@ from elastic_daemon.telemetry.exposition import MetricFamily, merge_families
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
+from watchdog.system.child import Child, Hung, NotStarted, RestartPolicy
 
 log = structlog.get_logger(__name__)
 
@@ -71,6 +73,15 @@ kernel also limits the total number of descriptors in flight."""
 METRICS_COOLDOWN_FACTOR, MAX_METRICS_COOLDOWN_S = 4, 1.0
 """The pause after collecting metrics, as a multiple of the collection time, and its maximum."""
 
+API_SERVER_POLICY = RestartPolicy(
+    backoff_s=(0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0),
+    spawn_retry_s=5.0,
+    hang_timeout_s=HANG_TIMEOUT_S,
+    dump_signal=signal.SIGUSR1,
+    dump_grace_s=STACK_DUMP_DELAY_S,
+)
+"""An API server is replaced at once. The backoff applies to replacements that fail before they take connections."""
+
 
 class ApiServerPool:
     """Presents several API server processes as one `ApiServerLike`."""
@@ -84,9 +95,7 @@ class ApiServerPool:
         """The API servers that take connections."""
         self._state_messages: dict[type, ToApiServer] = {}
         """The latest broadcast of each type, which a new API server needs too."""
-        self._restarter = ApiServerRestarter(
-            launcher.fork, self._state_messages, self._on_message, self._processes.append
-        )
+        self._children = [Child(partial(self._fork, one.index), API_SERVER_POLICY, one) for one in self._processes]
         self._rejected_by_exited = 0
         self._metrics_from_exited: tuple[MetricFamily, ...] = ()
         """These still count, because Prometheus treats a decreasing counter as a reset."""
@@ -100,6 +109,7 @@ class ApiServerPool:
         self._listeners: list[socket.socket] = []
         self._encoder, self._decoder = MsgpackEncoder(), MsgpackDecoder(EngineCoreRequest)
         self._draining = asyncio.Event()
+        self._stopping = asyncio.Event()
         self.started = self.stopping = False
 
     async def prepare(self) -> None:
@@ -127,14 +137,12 @@ class ApiServerPool:
             self._listen(listener)
 
     async def _kill_hung_loop(self) -> None:
-        loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(HANG_POLL_INTERVAL_S)
-            for process in self._processes:
-                if process.hang_detector.check_hung(loop.time(), HANG_TIMEOUT_S):
-                    log.error("api_server_hung", pid=process.pid, seconds=HANG_TIMEOUT_S)
-                    process.send_signal(signal.SIGUSR1)
-                    loop.call_later(STACK_DUMP_DELAY_S, process.send_signal, signal.SIGKILL)
+            for child in self._children:
+                if isinstance(event := child.check(), Hung):
+                    log.error("api_server_hung", pid=child.pid, seconds=event.timeout_s)
+            running = [child for child in self._children if child.process is not None]
+            await asyncio.sleep(min((child.next_poll_s for child in running), default=HANG_POLL_INTERVAL_S))
 
     def _listen(self, listener: socket.socket) -> None:
         if not self.stopping:
@@ -174,9 +182,55 @@ class ApiServerPool:
         while True:
             await self._receive_loop(process)
             self._on_process_exit(process)
-            if self.stopping or (replacement := await self._restarter.restart(process.index)) is None:
+            if self.stopping or (replacement := await self._replace(process.index)) is None:
                 return
             process = replacement
+
+    def _fork(self, index: int) -> ApiServerHandle:
+        return ApiServerHandle(index, self._launcher.fork(index))
+
+    async def _replace(self, index: int) -> ApiServerHandle | None:
+        """Start API servers until one takes connections, and return it. Return None once the pool stops."""
+        child, failure = self._children[index], None
+        while not self.stopping:
+            child.check()
+            if failure is not None:
+                log.warning("api_server_not_started", number=index, error=failure, again_s=child.restart_delay_s)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._stopping.wait(), child.restart_delay_s)
+                    break
+            if isinstance(event := child.start(), NotStarted):
+                failure = type(event.error).__name__
+                continue
+            process = child.process
+            assert process is not None
+            try:
+                await self._sync_state(process)
+            except (OSError, asyncio.IncompleteReadError) as error:
+                process.close()
+                failure = type(error).__name__
+                continue
+            self._processes.append(process)
+            child.heartbeat()
+            child.reset_backoff()
+            log.info("api_server_replaced", number=index, pid=process.pid)
+            return process
+        return None
+
+    async def _sync_state(self, process: ApiServerHandle) -> None:
+        """Bring a new API server up to date. API keys, for example, may have changed since startup."""
+        await process.connect()
+        synced = None
+        while synced != self._state_messages:
+            synced = dict(self._state_messages)
+            for state in (*synced.values(), Sync(0)):
+                process.send_message(state)
+            while True:
+                _, frames = await read_packet(process.reader)
+                if isinstance(message := FROM_API_SERVER.decode(frames[0]), SyncReply):
+                    break
+                if message is not None:
+                    self._on_message(process, message)
 
     async def _receive_loop(self, process: ApiServerHandle) -> None:
         while True:
@@ -216,7 +270,8 @@ class ApiServerPool:
                 process.ready.set()
             case ApiServerStatus():
                 process.status = message
-                process.hang_detector.reset()
+                if process in self._processes:  # a replacement must also be up to date in time
+                    self._children[process.index].heartbeat()
                 load = self._client.load
                 process.send_message(replace(load, waiting=load.waiting + self.admission_stats.held_in_api_servers))
             case AbortRequests(requests):
@@ -376,7 +431,7 @@ class ApiServerPool:
 
     def _responsive_processes(self) -> list[ApiServerHandle]:
         """Skip hung API servers, which would delay every call, and the membership behind it, until they are killed."""
-        return [process for process in self._processes if process.hang_detector.silent_s <= CALL_TIMEOUT_S]
+        return [process for process in self._processes if self._children[process.index].silent_s <= CALL_TIMEOUT_S]
 
     def drain(self, reason: str) -> None:
         self._draining.set()
@@ -390,12 +445,15 @@ class ApiServerPool:
 
     def stop(self, timeout_s: float | None = None) -> None:
         self.stopping = True
+        self._stopping.set()
         loop = asyncio.get_running_loop()
         while self._listeners:
             listener = self._listeners.pop()
             loop.remove_reader(listener.fileno())
             listener.close()
-        self._restarter.cancel_all()
+        for child in self._children:
+            if child.process is not None and child.process not in self._processes:
+                child.process.disconnect()  # it is still starting
         self._broadcast(StopApiServer(timeout_s))
 
     def _broadcast(self, message: ToApiServer) -> None:

@@ -13,6 +13,7 @@ from typing import assert_never
 import uvloop
 
 from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.frontend.api_servers.launcher import ApiServerSockets
 from elastic_daemon.frontend.api_servers.messages import (
     TO_API_SERVER,
     ApiServerReady,
@@ -33,7 +34,6 @@ from elastic_daemon.frontend.api_servers.messages import (
     encode_control,
     read_packet,
 )
-from elastic_daemon.frontend.api_servers.zygote import ApiServerSockets
 from elastic_daemon.frontend.engine.remote_client import ApiServerEngineClient
 from elastic_daemon.frontend.http_server import ApiServer, tune_runtime
 from elastic_daemon.frontend.load_metrics import GroupLoad

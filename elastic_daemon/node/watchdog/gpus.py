@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -37,7 +38,7 @@ class ListedGpu:
 
 
 class GpuListing:
-    """The output of `watchdog.gpu_list` that has been received so far."""
+    """The output of the NVML child `list` that has been received so far."""
 
     def __init__(self) -> None:
         self._gpus: dict[int, ListedGpu] = {}
@@ -45,10 +46,15 @@ class GpuListing:
         self._count: int | None = None
 
     def parse_line(self, line: bytes) -> None:
-        """Add a line of output. Raise ValueError, KeyError or TypeError if it is malformed."""
+        """Add a line of output. Raise ValueError, KeyError or TypeError if it is malformed.
+
+        Raise GpuDiscoveryError if it says that NVML does not work at all.
+        """
         record = json.loads(line)
         if "count" in record:
             self._count = int(record["count"])
+        elif "error" in record and "index" not in record:
+            raise GpuDiscoveryError(f"NVML: {record['error']}")
         elif "error" in record:
             self._errors[int(record["index"])] = str(record["error"])
         else:
@@ -182,7 +188,7 @@ async def query_gpus(environment: Mapping[str, str] | None = None) -> GpuListing
     """List this node's GPUs in a child process. Raise GpuDiscoveryError if none is readable."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
-        *("-m", "watchdog.gpu_list"),
+        *("-m", "watchdog.nvml.child_main", "list", "--parent", str(os.getpid())),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
         env=environment,

@@ -14,7 +14,7 @@ from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
 from elastic_daemon.wire.zygote_messages import Forked, ForkFrontend
 
 if TYPE_CHECKING:
-    from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher
+    from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 
 
 def fork_frontend(server: ForkServer, model: ConfiguredModel, request: ForkFrontend) -> Forked:
@@ -24,14 +24,14 @@ def fork_frontend(server: ForkServer, model: ConfiguredModel, request: ForkFront
 
 
 def _fork_api_servers(server: ForkServer, model: ConfiguredModel, request: ForkFrontend, count: int) -> Forked:
-    """Fork the front end, its API servers, and the API zygote that replaces them."""
-    from elastic_daemon.frontend.api_servers.process import run_api_server
-    from elastic_daemon.frontend.api_servers.zygote import (
+    """Fork the front end and its API servers, and replace those at its request."""
+    from elastic_daemon.frontend.api_servers.launcher import (
         ApiServerLauncher,
         ApiServerSockets,
         create_socket_pairs,
-        run_api_zygote,
+        serve_fork_request,
     )
+    from elastic_daemon.frontend.api_servers.process import run_api_server
     from elastic_daemon.frontend.requests.admission import SharedRequestCounts
 
     frontend_ends, server_ends = zip(*(create_socket_pairs() for _ in range(count)), strict=True)
@@ -50,20 +50,21 @@ def _fork_api_servers(server: ForkServer, model: ConfiguredModel, request: ForkF
         limit_handler_blocking()
         run_api_server(model.deployment, request, sockets, counts)
 
-    def run_zygote() -> None:
-        close_all_but(zygote_end)
-        set_process_title("API zygote")
-        run_api_zygote(zygote_end, lambda *args: server.fork_child(request, partial(run_server, *args)))
-
     def run_leader() -> None:
         close_all_but(launcher_end, *itertools.chain(*frontend_ends))
         _run_frontend(model, request, ApiServerLauncher(frontend_ends, counts, launcher_end))
 
+    def replace_server(index: int, sockets: ApiServerSockets) -> None:
+        if index < count:
+            server.replace_worker(pid, index, partial(run_server, index, sockets))
+
     try:
-        servers = (partial(run_server, index, sockets) for index, sockets in enumerate(server_ends))
-        return server.fork_group(request, run_leader, [*servers, run_zygote])
+        servers = [partial(run_server, index, sockets) for index, sockets in enumerate(server_ends)]
+        pid = server.fork_group(request, run_leader, servers).pid
+        server.listen(pid, socket.socket(fileno=zygote_end.detach()), partial(serve_fork_request, fork=replace_server))
     finally:
         close_all_but()
+    return Forked(pid)
 
 
 def _run_frontend(model: ConfiguredModel, request: ForkFrontend, launcher: ApiServerLauncher | None = None) -> None:

@@ -6,20 +6,23 @@ reaping, so that a watched pid is never reused.
 
 from __future__ import annotations
 
-import os
+import select
 import socket
-import sys
-import traceback
 from collections.abc import Callable, Sequence
-from typing import NoReturn
+
+import structlog
 
 from elastic_daemon.errors import ElasticError, StartError
 from elastic_daemon.node.processes.exit_status import Reaper
-from elastic_daemon.node.processes.startup import set_process_title
+from elastic_daemon.node.processes.fork import fork
 from elastic_daemon.node.runtime.rank_files import remove_rank_files
 from elastic_daemon.wire.zygote_messages import ChildInfo, Forked, ForkRank, ForkRequest, Reaped
-from watchdog.system.linux import die_with_parent
 from watchdog.system.terminal import print_error
+
+log = structlog.get_logger(__name__)
+
+RequestHandler = Callable[[socket.socket], bool]
+"""Serves one request from a readable socket, and returns False at EOF."""
 
 
 class ForkServer:
@@ -27,8 +30,9 @@ class ForkServer:
 
     def __init__(self, prepare_child: Callable[[ForkRequest], None]) -> None:
         self._prepare_child = prepare_child
-        self._groups: dict[int, tuple[ForkRequest, tuple[int, ...]]] = {}
-        """The request and the workers' pids, by the leader's pid."""
+        self._groups: dict[int, tuple[ForkRequest, dict[int, int]]] = {}
+        """The request, and the workers' pids by index. The key is the leader's pid."""
+        self._leader_sockets: dict[int, tuple[socket.socket, RequestHandler]] = {}
         self._reaper = Reaper()
 
     def fork_group(
@@ -45,56 +49,77 @@ class ForkServer:
             if isinstance(request, ForkRank):
                 remove_rank_files(request, pids)
             raise
-        self._groups[pid] = request, tuple(pids)
+        self._groups[pid] = request, dict(enumerate(pids))
         return Forked(pid, tuple(pids))
 
     def fork_child(self, request: ForkRequest, body: Callable[[], None]) -> int:
         """Fork a child that runs `body` and exits, and return its pid. Raise StartError if the fork fails."""
-        parent = os.getpid()
+        inherited = [sock for sock, _ in self._leader_sockets.values()]
         try:
-            pid = os.fork()
+            return fork(request.title, lambda: self._run_child(request, body), close=inherited).pid
         except OSError as error:  # a temporary shortage of memory or pids
             raise StartError(f"the {request.title} cannot be forked: {error.strerror}") from error
-        if pid == 0:
-            self._run_child(parent, request, body)
-        return pid
+
+    def replace_worker(self, leader_pid: int, index: int, body: Callable[[], None]) -> None:
+        """Kill a worker, which has exited or hangs, and fork another. Raise StartError if the fork fails."""
+        request, workers = self._groups[leader_pid]
+        if index in workers:
+            self._reaper.kill_and_reap([workers.pop(index)])
+        workers[index] = self.fork_child(request, body)
+
+    def listen(self, leader_pid: int, sock: socket.socket, handler: RequestHandler) -> None:
+        """Let `serve_leaders` take requests from a leader, until it exits."""
+        self._leader_sockets[leader_pid] = sock, handler
+
+    def serve_leaders(self, until_readable: socket.socket) -> None:
+        """Serve the leaders' requests, which yield to those on `until_readable`."""
+        while True:
+            poller = select.poll()
+            pids = {sock.fileno(): pid for pid, (sock, _) in self._leader_sockets.items()}
+            for fd in (until_readable.fileno(), *pids):
+                poller.register(fd, select.POLLIN)
+            ready = [fd for fd, _ in poller.poll()]
+            if until_readable.fileno() in ready:
+                return
+            sock, handler = self._leader_sockets[pid := pids[ready[0]]]
+            try:
+                if not handler(sock):
+                    self._stop_listening(pid)
+            except (StartError, OSError, MemoryError) as error:  # may be temporary, and a crash would kill all ranks
+                log.warning("worker_not_forked", leader=pid, error=str(error))
 
     def children(self) -> tuple[ChildInfo, ...]:
+        """List the leaders. Only a rank's workers are included: the pids of others can be reused at any time."""
         return tuple(
-            ChildInfo(pid, request.rank, request.incarnation, worker_pids)
+            ChildInfo(pid, request.rank, request.incarnation, tuple(workers.values()))
             if isinstance(request, ForkRank)
-            else ChildInfo(pid, worker_pids=worker_pids)
-            for pid, (request, worker_pids) in self._groups.items()
+            else ChildInfo(pid)
+            for pid, (request, workers) in self._groups.items()
         )
 
     def reap(self, pid: int) -> Reaped:
-        request, worker_pids = self._groups.pop(pid, (None, ()))
-        status = self._reaper.reap(pid, worker_pids)
+        self._stop_listening(pid)
+        request, workers = self._groups.pop(pid, (None, {}))
+        status = self._reaper.reap(pid, workers.values())
         if isinstance(request, ForkRank):
-            remove_rank_files(request, (pid, *worker_pids))
+            remove_rank_files(request, (pid, *workers.values()))
         return Reaped(status)
 
     def reap_stuck(self) -> None:
         self._reaper.reap_stuck()
 
-    def _run_child(self, parent: int, request: ForkRequest, body: Callable[[], None]) -> NoReturn:
-        code = 1
+    def _stop_listening(self, leader_pid: int) -> None:
+        if leader_pid in self._leader_sockets:
+            self._leader_sockets.pop(leader_pid)[0].close()
+
+    def _run_child(self, request: ForkRequest, body: Callable[[], None]) -> int:
         try:
-            die_with_parent(parent)
-            set_process_title(request.title)
             self._prepare_child(request)
             body()
-            code = 0
         except ElasticError as error:
             print_error(f"elastic-daemon {request.title}: {error}")
-            code = error.exit_code
-        except SystemExit as error:
-            code = error.code if isinstance(error.code, int) else 1
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            sys.stderr.flush()
-            os._exit(code)
+            return error.exit_code
+        return 0
 
 
 def close_all(*sockets: socket.socket) -> None:

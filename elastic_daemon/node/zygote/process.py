@@ -1,7 +1,8 @@
 """The zygote: a process that imports vLLM once and then forks ranks and the front end.
 
 Importing vLLM takes seconds, while a fork takes milliseconds and shares unmodified pages. The supervisor, which never
-imports vLLM, sends requests over an inherited socket (`elastic_daemon/wire/zygote_messages.py`).
+imports vLLM, sends requests over an inherited socket (`elastic_daemon/wire/zygote_messages.py`). The front end has its
+own socket, to request replacements for its API servers.
 
 The zygote dies with the master process (parent-death signal).
 """
@@ -13,6 +14,7 @@ import os
 import signal
 import socket
 import sys
+from collections.abc import Iterator
 from typing import assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, explain_import_errors
@@ -67,23 +69,32 @@ class Zygote:
 
     def run(self) -> None:
         decoder = Decoder[ToZygote](ToZygote)
-        with self._connection.makefile("rb") as lines:
-            for line in filter(bytes.strip, lines):
-                try:
-                    request = decoder.decode(line)
-                except InvalidMessage:  # a supervisor died in the middle of a request
-                    continue
-                assert request is not None, "the supervisor and the zygote use the same message types"
-                self._server.reap_stuck()
-                try:
-                    if self._import_error is not None:
-                        raise self._import_error
-                    reply = self._handle_request(request)
-                except ElasticError as error:
-                    reply = ZygoteError(with_access_hint(str(error)), error.exit_code)
-                except (OSError, MemoryError) as error:  # may be temporary, and a crash here would kill all ranks
-                    reply = ZygoteError(f"{type(error).__name__}: {error}", StartError.exit_code)
-                self._send(reply)
+        for line in filter(bytes.strip, self._read_lines()):
+            try:
+                request = decoder.decode(line)
+            except InvalidMessage:  # a supervisor died in the middle of a request
+                continue
+            assert request is not None, "the supervisor and the zygote use the same message types"
+            self._server.reap_stuck()
+            try:
+                if self._import_error is not None:
+                    raise self._import_error
+                reply = self._handle_request(request)
+            except ElasticError as error:
+                reply = ZygoteError(with_access_hint(str(error)), error.exit_code)
+            except (OSError, MemoryError) as error:  # may be temporary, and a crash here would kill all ranks
+                reply = ZygoteError(f"{type(error).__name__}: {error}", StartError.exit_code)
+            self._send(reply)
+
+    def _read_lines(self) -> Iterator[bytes]:
+        """Yield the supervisor's lines until EOF, and serve the front end in between."""
+        partial_line = b""
+        while True:
+            self._server.serve_leaders(until_readable=self._connection)
+            if not (chunk := self._connection.recv(1 << 16)):
+                return
+            *lines, partial_line = (partial_line + chunk).split(b"\n")
+            yield from lines
 
     def _send(self, message: FromZygote) -> None:
         self._connection.sendall(encode(message))

@@ -9,7 +9,7 @@ import signal
 import socket
 import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -27,6 +27,7 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 from bench.gpu.formats.generate import tokens_with_logprobs
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cluster.relay import wait_readable
+from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher, ApiServerSockets, create_socket_pairs
 from elastic_daemon.frontend.api_servers.messages import (
     TO_API_SERVER,
     ApiServerReady,
@@ -47,8 +48,7 @@ from elastic_daemon.frontend.api_servers.messages import (
     encode_packet,
     read_packet,
 )
-from elastic_daemon.frontend.api_servers.pool import CALL_TIMEOUT_S, ApiServerPool
-from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher, ApiServerSockets, create_socket_pairs
+from elastic_daemon.frontend.api_servers.pool import API_SERVER_POLICY, CALL_TIMEOUT_S, ApiServerPool
 from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.engine.remote_client import ApiServerEngineClient
 from elastic_daemon.frontend.http_server import ApiServer
@@ -383,7 +383,7 @@ async def test_unresponsive_server_gets_no_connections(harness):
     silent, busy = harness.processes
     busy.connections.setblocking(False)
     async with asyncio.timeout(TIMEOUT_S):
-        while harness.api._processes[0].hang_detector.silent_s <= CALL_TIMEOUT_S:
+        while harness.api._children[0].silent_s <= CALL_TIMEOUT_S:
             busy.writer.write(encode_control(ApiServerStatus(100, 0, 0, 0, None)))
             await asyncio.sleep(0.05)
         _, writer = await asyncio.open_connection("127.0.0.1", harness.port)
@@ -397,8 +397,8 @@ async def test_unresponsive_server_gets_no_connections(harness):
 async def test_apply_settings_skips_unresponsive_server(harness, monkeypatch):
     """After a supervisor failover, the membership is queued behind the settings."""
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.CALL_TIMEOUT_S", TIMEOUT_S + 1)
-    for handle in harness.api._processes:
-        handle.hang_detector.silent_s = TIMEOUT_S + 2
+    for child in harness.api._children:
+        child.silent_s = TIMEOUT_S + 2
     async with asyncio.timeout(TIMEOUT_S):
         await harness.api.apply_settings(make_frontend_settings(Settings(hold_timeout=77)))
     assert harness.api._client.availability.hold_timeout_s == 77
@@ -486,8 +486,8 @@ async def test_replacement_gets_clients_only_after_sync(harness, monkeypatch):
 
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_failed_replacement_is_retried(harness, monkeypatch, hangs):
-    monkeypatch.setattr("elastic_daemon.frontend.api_servers.handle.RESTART_BACKOFF_S", (0.01, 0.01))
-    monkeypatch.setattr("elastic_daemon.frontend.api_servers.handle.START_TIMEOUT_S", 0.2 if hangs else 600)
+    policy = replace(API_SERVER_POLICY, backoff_s=(0.0, 0.01), start_timeout_s=1.5 if hangs else 600)
+    monkeypatch.setattr(harness.api._children[0], "_policy", policy)
     harness.processes[0].writer.close()
     _, end = await harness.next_fork_request()
     with end.messages, end.connections, capture_logs() as logs:
@@ -514,6 +514,7 @@ async def test_counters_never_decrease_after_hang_or_crash(harness, monkeypatch)
         return format_families(name_cache.expand((await second.expect(MetricsReply)).families))
 
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.CALL_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(harness.api, "_responsive_processes", lambda: harness.api._processes)  # they send no heartbeats
     (first, second), name_cache = harness.processes, SampleNameCache()
     first.writer.write(encode_control(ApiServerStatus(0, 0, 0, 7, None)))
     assert await metrics((first, text(5.0, 3.0)), (second, text(1.0, 0.0))) == text(6.0, 3.0)
@@ -596,7 +597,8 @@ async def test_hung_server_is_killed(harness, monkeypatch):
     children = [await asyncio.create_subprocess_exec("sleep", "60") for _ in harness.processes]
     for process, child in zip(harness.processes, children, strict=True):
         process.writer.write(encode_control(ApiServerReady(child.pid)))
-    monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.HANG_TIMEOUT_S", 1.5)  # until here both had our pid
+    for watched in harness.api._children:  # until here both had our pid
+        monkeypatch.setattr(watched, "_policy", replace(API_SERVER_POLICY, hang_timeout_s=1.5))
     try:
         async with asyncio.timeout(TIMEOUT_S):
             while children[0].returncode is None:

@@ -151,10 +151,15 @@ def test_replacement_servers_use_the_reloaded_settings(cluster, settings):
 
 def test_front_end_restarts_when_all_servers_die(cluster):
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
-    for pid in servers(cluster):
-        kill_and_wait_for_replacement(cluster, pid)
     ranks, before, lost = [cluster.pid(rank) for rank in (0, 1)], servers(cluster), cluster.events("requests_lost")
-    os.kill(*cluster.find_processes("API zygote"), signal.SIGKILL)  # all servers are now its children and die with it
+    [front_end], [zygote] = cluster.find_processes("front end"), cluster.find_processes("zygote")
+    os.kill(zygote, signal.SIGSTOP)  # so that no replacement starts before the last server has died
+    try:
+        for pid in before:
+            os.kill(pid, signal.SIGKILL)
+        cluster.wait_for(lambda: not proc.alive([front_end]))
+    finally:
+        os.kill(zygote, signal.SIGCONT)
     cluster.wait_for(lambda: len(new := servers(cluster)) == SERVERS and not set(new) & set(before), 60)
     cluster.wait_until_ok()
     assert_correct_output(cluster)
