@@ -106,6 +106,8 @@ def log_events() -> dict[str, set[str]]:
                 case ast.Call(ast.Attribute(logger, level), [ast.Constant(str(event)), *_]) if level in LOG_LEVELS:
                     if "log" in ast.unparse(logger).lower() and event.isidentifier():
                         found[event] |= {keyword.arg for keyword in node.keywords if keyword.arg}
+                case ast.Call(ast.Name("log_child_event"), [ast.Constant(str(child)), *_]):
+                    found |= {f"{child}_{failure}": set() for failure in ("not_started", "hung", "died")}
     return found
 
 
