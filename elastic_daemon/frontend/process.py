@@ -27,8 +27,8 @@ from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 from elastic_daemon.frontend.api_servers.pool import ApiServerPool
 from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
-from elastic_daemon.frontend.requests.ledger import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
+from elastic_daemon.frontend.requests.poison import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.frontend.sandbox.offload import start_sandboxes
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.node.processes.startup import enable_stack_dumps

@@ -23,7 +23,8 @@ from elastic_daemon.frontend.engine.zmq_client import ZmqEngineClient
 from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.requests.availability import describe_send_failure
 from elastic_daemon.frontend.requests.disaggregated import RemotePrefillGuard
-from elastic_daemon.frontend.requests.ledger import Ledger, LedgerEntry, MigrationSummary
+from elastic_daemon.frontend.requests.ledger import Ledger, MigrationSummary
+from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry
 from elastic_daemon.frontend.requests.load_sampler import LoadSampler
 from elastic_daemon.frontend.requests.non_finite import NonFiniteRetries
 from elastic_daemon.frontend.requests.rebalance import (
@@ -88,8 +89,7 @@ class ElasticClient(ZmqEngineClient):
         """Whether each rank crashed, for exits reported before the membership without that rank."""
         self._drain: DrainState | None = None
         self._num_moves = 0
-        self.ledger: Ledger[EngineCoreRequest] = Ledger(MIN_TOKENS)
-        self.ledger.on_removed = self._remember_response
+        self.ledger: Ledger[EngineCoreRequest] = Ledger(MIN_TOKENS, on_removed=self._remember_response)
         self._recent_responses = RecentResponses(time.time())
         self.non_finite = NonFiniteRetries(self.ledger, last_serial=time.monotonic_ns() // 1000)
         self._load_sampler = LoadSampler(self.ledger, lambda request: max(time.time() - request.arrival_time, 0.0))
@@ -158,7 +158,7 @@ class ElasticClient(ZmqEngineClient):
         self._set_membership(membership)
         given_up, culprits = self._on_ranks_lost(gone) if gone else ((), ())
         if is_new_generation:
-            self.ledger.on_caches_dropped()
+            self.ledger.caches.on_caches_dropped()
             self.non_finite.on_repair()
         self.non_finite.repeat_check_request()  # the epoch or the supervisor may be new
         if not membership.serving:
@@ -268,14 +268,16 @@ class ElasticClient(ZmqEngineClient):
             assert entry is not None and entry.owner is not None
             rank, tokens = self._membership.ranks[entry.owner], len(entry.output_token_ids)
             self._trace_attempt(request_id, entry.request, entry.owner, tokens)
-            log.info("request_readmitted", request=request_id, rank=rank, tokens=tokens, suspect=entry.crashes > 0)
+            log.info(
+                "request_readmitted", request=request_id, rank=rank, tokens=tokens, suspect=entry.suspicion.crashes > 0
+            )
             # In the background, so that the next membership change does not wait for a dying engine.
             self._background_tasks.spawn(self._submit_attempt(request_id, _build_attempt(entry), entry.owner))
 
     def _apply_early_exits(self, incarnations: set[int]) -> tuple[str, ...]:
         """Attribute the exits that were reported before the membership change, and return the culprits."""
         suspects = [
-            self.ledger.attribute_crash(incarnation, self._early_exits.pop(incarnation))
+            self.ledger.suspects.attribute_crash(incarnation, self._early_exits.pop(incarnation))
             for incarnation in incarnations & self._early_exits.keys()
         ]
         culprits = tuple(request_id for request_id in suspects if request_id is not None)
@@ -288,7 +290,7 @@ class ElasticClient(ZmqEngineClient):
         if incarnation in self._membership.ranks:
             self._early_exits[incarnation] = crashed
             return None
-        culprit = self.ledger.attribute_crash(incarnation, crashed)
+        culprit = self.ledger.suspects.attribute_crash(incarnation, crashed)
         if culprit is None:
             self._retry_orphans()
         return culprit
@@ -389,7 +391,7 @@ class ElasticClient(ZmqEngineClient):
             if (pool_tokens := _pop_pool_tokens(stats)) is not None:
                 load.protected_tokens, load.running_tokens = pool_tokens
             if stats.prefix_cache_stats.reset:
-                self.ledger.on_prefix_cache_reset(incarnation)
+                self.ledger.caches.on_prefix_cache_reset(incarnation)
         now = time.monotonic()  # vLLM gets all times on this clock: nodes have their own, and requests move
         delivered = self._deliver_outputs(outputs.outputs, incarnation, now, now - outputs.timestamp)
         self._retry_orphans()
@@ -453,7 +455,9 @@ class ElasticClient(ZmqEngineClient):
         output.request_id = entry.request_id
         if entry.moved_from is not None and (prefill := output.prefill_stats) is not None:
             observer.on_move_completed(entry.moved_from, prefill)
-            if entry.pool_nodes:  # the request computed these tokens itself, so its usage must not show them as cached
+            if (
+                entry.cache.pool_nodes
+            ):  # the request computed these tokens itself, so its usage must not show them as cached
                 prefill.num_cache_creation_tokens += prefill.num_external_cached_tokens
                 prefill.set(prefill.num_prompt_tokens, prefill.num_local_cached_tokens, 0)
         if tokens:

@@ -6,101 +6,25 @@ exactly that point. Outputs from a former owner are dropped, because their token
 Each assignment to an owner is an attempt with its own id. A request may return to a rank that has not yet dropped its
 earlier attempt, and neither side could otherwise distinguish the two.
 
-A poison request crashes the ranks that compute it. After a crash, all of the rank's requests are suspects until they
-get tokens elsewhere. Only a few suspects run on each rank at a time, so that further crashes isolate the culprit, which
-is given up. An external kill or a GPU failure creates no suspects.
+The ledger reports each change of owner to `rank_queues.py` and `cache_tracker.py`, whose estimates decide the routing,
+and each lost owner to `poison.py`.
 """
 
 from __future__ import annotations
 
 import math
-from array import array
-from bisect import bisect_left, insort
-from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
-from itertools import count, islice
-from operator import attrgetter
-from typing import Generic, NamedTuple, TypeVar
+from dataclasses import dataclass
+from itertools import count
+from typing import Generic
 
-from elastic_daemon.frontend.requests.prefix_index import PrefixIndex, PrefixKeys, match_prefix
-from elastic_daemon.frontend.requests.routing import RESTORE_SPEEDUP, RankLoads
+from elastic_daemon.frontend.requests import poison
+from elastic_daemon.frontend.requests.cache_tracker import CacheTracker
+from elastic_daemon.frontend.requests.ledger_entry import CachedBlocks, LedgerEntry, LoadShare, R
+from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
+from elastic_daemon.frontend.requests.rank_queues import RankQueues
+from elastic_daemon.frontend.requests.routing import RankLoads
 from elastic_daemon.wire.engine_ids import retry_attempt_id
-
-R = TypeVar("R")
-"""The engine's request type, which the ledger only stores for later attempts."""
-
-MAX_DEATHS = 5
-"""A request is given up when this many owners in a row die, for any reason, before it gets a token. Unrelated deaths do
-not occur that often between two tokens."""
-
-MAX_CRASHES = 2
-"""A request is given up when this many owners in a row crash, and no other request was on all of them."""
-
-TOKENS_TO_CLEAR_SUSPICION = 2
-"""This many tokens from one owner clear a suspect: one from the prefill, and one from a decode step."""
-
-ISOLATION_ROUNDS = 4
-"""Each rank runs just enough suspects at once to try all of them in this many rounds."""
-
-TOKENS_TO_CLEAR_STRIKE = 16
-"""An overflow repeats at about the same position. Non-finite logits this many tokens later have another cause."""
-
-_QUEUE_KEY = attrgetter("queue_key")
-
-
-class Strike(NamedTuple):
-    """`incarnation` computed non-finite logits after `num_output_tokens`, and a check found no corruption."""
-
-    incarnation: int
-    num_output_tokens: int
-
-
-@dataclass(slots=True)
-class LedgerEntry(Generic[R]):
-    """One request in flight."""
-
-    request_id: str
-    request: R
-    owner: int | None
-    """The incarnation that computes the request, or None for an orphan."""
-    attempt_id: str
-    num_prompt_tokens: int = 0
-    output_token_ids: array[int] = field(default_factory=lambda: array("i"))
-    """Not a list: up to 100 million tokens in total would take gigabytes, and seconds per garbage collection."""
-    num_prefill_tokens: int = 0
-    """The request's part of its owner's prefill backlog, which is 0 once that owner has delivered a token."""
-    attempts: int = 1
-    deaths: int = 0  # of owners, since the last token
-    crashes: int = 0  # of owners, since suspicion was last cleared
-    last_dead_owner: int | None = None  # set until it is known whether that owner crashed
-    last_crashed_owner: int | None = None
-    num_resumed_tokens: int = 0  # output tokens at the start of this attempt
-    last_token_time: float = 0.0
-    fast_path: bool = False  # further tokens need no bookkeeping besides being appended
-    pinned: bool = False  # exempt from rebalancing
-    priority: int = 0  # lowest first, under priority scheduling
-    lora_id: int = 0  # 0 without an adapter
-    admission_index: int = 0
-    admission_epoch: int = 0  # after a later loss, it keeps the blocks that new requests no longer get
-    queue_key: tuple[int, ...] = ()  # the position in the owner's queue; empty once presumed scheduled
-    prefix: PrefixKeys | None = None  # None without prefix caching
-    num_cached_tokens: int = 0  # expected in the owner's prefix cache at the start of this attempt
-    added_keys: Sequence[int] = ()  # the keys that this attempt added to the owner's prefix index
-    pool_nodes: frozenset[str] = frozenset()  # the nodes whose KV pool has blocks from its earlier owners
-    is_restoring: bool = False  # its owner is expected to load it from the KV pool, and has delivered no token yet
-    moved_from: int | None = None  # the lost or draining incarnation that it left, until its next token
-    strike: Strike | None = None
-
-    @property
-    def has_strike(self) -> bool:
-        """True until it is well past its last strike. Meanwhile, its attempts avoid that rank and all cached blocks."""
-        strike = self.strike
-        return strike is not None and len(self.output_token_ids) < strike.num_output_tokens + TOKENS_TO_CLEAR_STRIKE
-
-    @property
-    def num_tokens(self) -> int:
-        return self.num_prompt_tokens + len(self.output_token_ids)
 
 
 @dataclass(frozen=True)
@@ -120,19 +44,21 @@ class MigrationSummary:
 class Ledger(Generic[R]):
     """All requests between admission and their last token."""
 
-    def __init__(self, min_pooled_tokens: int = 0) -> None:
+    def __init__(
+        self, min_pooled_tokens: int = 0, on_removed: Callable[[LedgerEntry[R]], None] = lambda _: None
+    ) -> None:
         """Requests shorter than `min_pooled_tokens` bypass the KV pool."""
-        self._min_pooled_tokens = min_pooled_tokens
+        self._on_removed = on_removed
         self._entries: dict[str, LedgerEntry[R]] = {}
         self.attempts: dict[str, LedgerEntry[R]] = {}
         """The active attempts by id. Public, because a method call per token would be too slow."""
         self._suspended: set[str] = set()  # requests without an owner that must not get one yet
-        self.on_removed: Callable[[LedgerEntry[R]], None] = lambda _: None
-        self.loads = RankLoads()
-        self._queues: defaultdict[int, list[LedgerEntry[R]]] = defaultdict(list)  # by owner, sorted by `queue_key`
         self._admission_counter = count()
         self._finished_tokens = 0  # of removed requests
-        self._num_suspects = 0  # as of the last crash
+        self.loads = RankLoads()
+        self.queues = RankQueues(self.loads)
+        self.caches = CacheTracker(self._entries.values(), self.loads, min_pooled_tokens)
+        self.suspects = poison.Suspects(self._entries.values())
 
     @property
     def num_delivered_tokens(self) -> int:
@@ -184,116 +110,36 @@ class Ledger(Generic[R]):
         """Add a request. Raise ValueError if its id is already in flight."""
         if request_id in self._entries or request_id in self.attempts:
             raise ValueError(f"request {request_id} is already in flight")
+        share = LoadShare(priority, lora_id, next(self._admission_counter))
         entry = self._entries[request_id] = LedgerEntry(
-            request_id, request, None, request_id, num_prompt_tokens, pinned=pinned, priority=priority, lora_id=lora_id
+            request_id, request, None, request_id, num_prompt_tokens, epoch, pinned, share, CachedBlocks(prefix)
         )
-        entry.admission_index, entry.admission_epoch = next(self._admission_counter), epoch
         if prefix is not None:
-            entry.prefix, prefix.output = prefix, entry.output_token_ids
-        self.mark_scheduled(owner)
+            prefix.output = entry.output_token_ids
+        self.queues.mark_scheduled(owner)
         self._assign(entry, owner)
         if self.loads[owner].waiting:
-            self._enqueue(entry, owner)
+            self.queues.enqueue(entry, owner)
 
     def _assign(self, entry: LedgerEntry[R], owner: int) -> None:
-        entry.owner, entry.num_prefill_tokens = owner, entry.num_tokens
+        entry.owner = owner
         self.attempts[entry.attempt_id] = entry
-        load, entry.num_cached_tokens = self.loads[owner], 0
-        if entry.prefix is not None:  # index the prompt at once: the rank will have it before it runs a later request
-            if not entry.has_strike:
-                entry.num_cached_tokens = match_prefix(entry.prefix, {owner: load.prefixes}).tokens
-            entry.added_keys = load.cache_prefix(entry.prefix)
-        # Without an output token, it is unknown how far the prefill got.
-        entry.is_restoring = bool(entry.output_token_ids) and load.is_on(entry.pool_nodes) and not entry.has_strike
-        if entry.is_restoring:
-            entry.num_cached_tokens = entry.num_tokens - (entry.num_tokens - entry.num_cached_tokens) // RESTORE_SPEEDUP
-        self._update_load(entry, owner, 1)
+        self.caches.on_attempt_start(entry, owner)
+        self.queues.add(entry, owner)
 
-    def _unassign(self, entry: LedgerEntry[R]) -> None:
-        assert entry.owner is not None
+    def _unassign(self, entry: LedgerEntry[R], owner: int) -> None:
         del self.attempts[entry.attempt_id]
-        if entry.prefix is not None:
-            load = self.loads[entry.owner]
-            if not entry.num_prefill_tokens:  # the output is part of the next turn's prompt
-                load.cache_prefix(entry.prefix)
-            elif entry.queue_key:  # it never ran here
-                load.prefixes.discard(entry.added_keys)
-        self._update_load(entry, entry.owner, -1)
-        self._dequeue(entry, entry.owner)
-
-    def on_prefix_cache_reset(self, incarnation: int) -> None:
-        """Forget a rank's cached prefixes, except those of its current requests, which it computes afterwards."""
-        load = self.loads[incarnation]
-        load.prefixes = PrefixIndex()
-        for entry in self._entries.values():
-            if entry.owner == incarnation and entry.prefix is not None:
-                entry.added_keys = load.cache_prefix(entry.prefix)
-
-    def on_caches_dropped(self) -> None:
-        """Forget the cached prefixes of all ranks, and the blocks in the KV pool."""
-        for incarnation in self.loads:
-            self.on_prefix_cache_reset(incarnation)
-        for entry in self._entries.values():
-            entry.pool_nodes, entry.is_restoring = frozenset(), False
+        self.queues.remove(entry, owner)
 
     def route(self, entry: LedgerEntry[R], targets: Sequence[int]) -> int:
         """Return the best of `targets` for a request that moves."""
-        request = entry.num_tokens, bool(entry.output_token_ids), entry.lora_id
+        request = entry.num_tokens, bool(entry.output_token_ids), entry.load.lora_id
         if entry.strike is not None and entry.has_strike:
             others = [target for target in targets if target != entry.strike.incarnation]
             return self.loads.pick_least_loaded(others or targets, *request)
-        if nodes := self._find_pool_nodes(entry):
+        if nodes := self.caches.find_pool_nodes(entry):
             targets = self.loads.prefer_nodes(targets, nodes, *request)
-        return self.loads.route(targets, *request, entry.prefix)
-
-    def _find_pool_nodes(self, entry: LedgerEntry[R]) -> frozenset[str]:
-        """Return the nodes whose KV pool presumably has most of a request's blocks."""
-        if entry.owner is None or entry.num_tokens < self._min_pooled_tokens:
-            return entry.pool_nodes
-        nodes = self.loads[entry.owner].pool_nodes
-        if not entry.num_prefill_tokens:
-            return frozenset(nodes)
-        return entry.pool_nodes or frozenset(() if entry.queue_key else nodes)
-
-    def _update_load(self, entry: LedgerEntry[R], owner: int, sign: int) -> None:
-        load, backlog = self.loads[owner], entry.num_prefill_tokens
-        load.requests += sign
-        self._update_backlog(entry, owner, sign)
-        if entry.lora_id:
-            load.update_lora_counts(entry.lora_id, sign, 0 if backlog else sign, sign * backlog)
-
-    def _update_backlog(self, entry: LedgerEntry[R], owner: int, sign: int) -> None:
-        load = self.loads[owner]
-        load.prefill_backlog += sign * entry.num_prefill_tokens
-        if entry.num_prefill_tokens:
-            load.cached_backlog += sign * entry.num_cached_tokens
-        if entry.num_prefill_tokens and entry.num_resumed_tokens:
-            load.resumed_prefills += sign
-            load.resumed_tokens += sign * entry.num_prefill_tokens
-        elif entry.num_prefill_tokens:
-            load.new_prefills += sign
-
-    def mark_scheduled(self, owner: int) -> None:
-        """Dequeue the requests that a rank has presumably scheduled. It does not report them, but goes in queue order.
-
-        Call this before assigning another request, which can overtake only those that are still waiting.
-        """
-        queue, load = self._queues[owner], self.loads[owner]
-        if queue and (scheduled := len(queue) - load.waiting) > 0:
-            for entry in list(islice((entry for entry in queue if entry.lora_id not in load.blocked_loras), scheduled)):
-                self._dequeue(entry, owner)
-
-    def _enqueue(self, entry: LedgerEntry[R], owner: int) -> None:
-        """Queue a request in the rank's own order: by priority, then resumed requests first, shortest first."""
-        resumed = bool(entry.output_token_ids)
-        entry.queue_key = entry.priority, not resumed, entry.num_tokens if resumed else 0, entry.admission_index
-        insort(self._queues[owner], entry, key=_QUEUE_KEY)
-
-    def _dequeue(self, entry: LedgerEntry[R], owner: int) -> None:
-        if entry.queue_key:
-            queue = self._queues[owner]
-            del queue[bisect_left(queue, entry.queue_key, key=_QUEUE_KEY)]
-            entry.queue_key = ()
+        return self.loads.route(targets, *request, entry.cache.prefix)
 
     def is_attempt_active(self, attempt_id: str) -> bool:
         return attempt_id in self.attempts
@@ -310,16 +156,10 @@ class Ledger(Generic[R]):
             return None
         entry.output_token_ids.extend(tokens)
         if tokens:
-            self._update_backlog(entry, incarnation, -1)
-            self._dequeue(entry, incarnation)
-            if entry.lora_id and entry.num_prefill_tokens:
-                self.loads[incarnation].update_lora_counts(entry.lora_id, 0, 1, -entry.num_prefill_tokens)
-            entry.deaths = entry.num_prefill_tokens = 0
-            entry.is_restoring = False
-        is_suspect = entry.crashes or entry.last_dead_owner is not None
-        if is_suspect and len(entry.output_token_ids) - entry.num_resumed_tokens >= TOKENS_TO_CLEAR_SUSPICION:
-            entry.crashes, entry.last_dead_owner = 0, None
-        entry.fast_path = bool(tokens) and not entry.crashes and entry.last_dead_owner is None
+            self.queues.on_token(entry, incarnation)
+            entry.cache.is_restoring = False
+        has_tokens = bool(tokens)
+        entry.fast_path = poison.record_output(entry, has_tokens) and has_tokens
         if finished:
             self.remove(entry.request_id)
         return entry
@@ -328,11 +168,12 @@ class Ledger(Generic[R]):
         """Remove a finished or aborted request, and return its entry if it exists."""
         entry = self._entries.pop(request_id, None)
         if entry is not None:
-            self.on_removed(entry)
+            self._on_removed(entry)
             self._suspended.discard(request_id)
             self._finished_tokens += len(entry.output_token_ids)
             if entry.owner is not None:
-                self._unassign(entry)
+                self.caches.on_attempt_end(entry, entry.owner)
+                self._unassign(entry, entry.owner)
         return entry
 
     def on_group_change(self) -> dict[str, float]:
@@ -346,52 +187,22 @@ class Ledger(Generic[R]):
         return {rid: entry.last_token_time for rid in request_ids if (entry := self._entries[rid]).output_token_ids}
 
     def orphan_requests(self, incarnations: Iterable[int]) -> MigrationSummary:
-        """Orphan the requests of dead incarnations, and give up those that have reached `MAX_DEATHS`."""
+        """Orphan the requests of dead incarnations, and give up those that have lost too many owners."""
         gone = set(incarnations)
         orphans = {rid: entry for rid, entry in self._entries.items() if entry.owner in gone}
+        given_up = tuple(rid for rid, entry in orphans.items() if poison.record_death(entry))
         for entry in orphans.values():
-            entry.deaths += 1
-            entry.last_dead_owner = entry.moved_from = entry.owner
+            entry.moved_from = entry.owner
             self._orphan(entry)
-        given_up = tuple(rid for rid, entry in orphans.items() if entry.deaths >= MAX_DEATHS)
         for request_id in given_up:
             self.remove(request_id)
             del orphans[request_id]
         for incarnation in gone:
-            self.loads.pop(incarnation, None)
-            self._queues.pop(incarnation, None)
+            self.queues.on_rank_lost(incarnation)
         kept = sum(1 for entry in self._entries.values() if entry.owner is not None)
         replayed = tuple(rid for rid, entry in orphans.items() if entry.output_token_ids)
         restarted = tuple(rid for rid, entry in orphans.items() if not entry.output_token_ids)
         return MigrationSummary(kept, replayed, restarted, given_up)
-
-    def attribute_crash(self, incarnation: int, crashed: bool) -> str | None:
-        """Record whether a dead incarnation crashed or was killed. A later call may retract a crash.
-
-        Return the request that caused the crash, if that is certain. The caller must fail it.
-        """
-        affected = {rid: entry for rid, entry in self._entries.items() if entry.last_dead_owner == incarnation}
-        for entry in affected.values():
-            entry.last_dead_owner = None
-            if crashed:
-                entry.crashes, entry.last_crashed_owner = entry.crashes + 1, incarnation
-        if not crashed:
-            self._clear_suspicion(incarnation)
-            return None
-        self._num_suspects = sum(entry.crashes > 0 for entry in self._entries.values())
-        max_crashes = max((entry.crashes for entry in affected.values()), default=0)
-        if max_crashes < MAX_CRASHES:
-            return None
-        suspects = [rid for rid, entry in affected.items() if entry.crashes == max_crashes]
-        cleared = affected if len(suspects) > 1 else self._entries
-        for request_id in cleared.keys() - set(suspects):
-            cleared[request_id].crashes = 0
-        return suspects[0] if len(suspects) == 1 else None
-
-    def _clear_suspicion(self, incarnation: int) -> None:
-        for entry in self._entries.values():
-            if entry.crashes and entry.last_crashed_owner == incarnation:
-                entry.crashes, entry.last_crashed_owner = entry.crashes - 1, None
 
     def withdraw(self, incarnation: int, keep_decoding: bool = False) -> tuple[str, ...]:
         """Orphan a live incarnation's requests, and return the attempt ids that it must abort.
@@ -399,24 +210,25 @@ class Ledger(Generic[R]):
         With `keep_decoding`, it keeps the requests for which it has delivered a token.
         """
         owned = (entry for entry in self.entries if entry.owner == incarnation)
-        withdrawn = [entry for entry in owned if entry.num_prefill_tokens or not keep_decoding]
+        withdrawn = [entry for entry in owned if entry.load.num_prefill_tokens or not keep_decoding]
         for entry in withdrawn:
             entry.moved_from = incarnation
             self._orphan(entry)
         return tuple(entry.attempt_id for entry in withdrawn)
 
-    def _orphan(self, entry: LedgerEntry[R]) -> None:
-        entry.pool_nodes = self._find_pool_nodes(entry)
-        self._unassign(entry)
-        entry.owner, entry.fast_path, entry.pinned, entry.is_restoring = None, False, False, False
+    def _orphan(self, entry: LedgerEntry[R], *, evicted: bool = False) -> None:
+        assert entry.owner is not None
+        if evicted:
+            self.caches.on_eviction(entry, entry.owner)
+        else:
+            self.caches.on_move(entry, entry.owner)
+        self._unassign(entry, entry.owner)
+        entry.owner, entry.fast_path, entry.pinned = None, False, False
 
     def suspend(self, entry: LedgerEntry[R]) -> None:
         """Keep a request without an owner until `unsuspend`. Its owner has ended the attempt and evicted its blocks."""
-        assert entry.owner is not None
-        prefixes, prefix, entry.prefix = self.loads[entry.owner].prefixes, entry.prefix, None  # do not index its output
-        prefixes.discard(entry.added_keys)
-        self._orphan(entry)
-        entry.prefix, entry.pool_nodes, entry.moved_from = prefix, frozenset(), None
+        self._orphan(entry, evicted=True)
+        entry.moved_from = None
         self._suspended.add(entry.request_id)
 
     def unsuspend(self, entry: LedgerEntry[R]) -> None:
@@ -426,7 +238,7 @@ class Ledger(Generic[R]):
     def move(self, entry: LedgerEntry[R], owner: int) -> None:
         """Move a request from a live incarnation to `owner`, and pin it there."""
         self._orphan(entry)
-        self.mark_scheduled(owner)
+        self.queues.mark_scheduled(owner)
         self.start_attempt(entry.request_id, owner).pinned = True
 
     def orphans(self) -> list[str]:
@@ -444,23 +256,14 @@ class Ledger(Generic[R]):
         first, which minimizes the wait for most clients. A suspect stays an orphan while other suspects occupy the
         ranks, or until it is known whether its last owner crashed.
         """
-        suspects = [entry for entry in self._entries.values() if entry.crashes]
-        suspects_by_owner = Counter(entry.owner for entry in suspects)
-        max_suspects = math.ceil(self._num_suspects / (ISOLATION_ROUNDS * len(targets)))
-        if any(entry.crashes >= MAX_CRASHES for entry in suspects):
-            max_suspects = 1
+        quota = self.suspects.make_quota(len(targets))
         for target in targets:
-            self.mark_scheduled(target)
+            self.queues.mark_scheduled(target)
         orphans = [self._entries[request_id] for request_id in self.orphans()]
         for entry in sorted(orphans, key=lambda entry: (not entry.output_token_ids, -entry.num_tokens)):
-            if entry.crashes and entry.last_dead_owner is not None:
-                continue
-            eligible = (
-                [rank for rank in targets if suspects_by_owner[rank] < max_suspects] if entry.crashes else targets
-            )
-            if eligible:
+            if eligible := quota.eligible(entry, targets):
                 owner = self.route(entry, eligible)
-                suspects_by_owner[owner] += entry.crashes > 0
+                quota.take(entry, owner)
                 self.start_attempt(entry.request_id, owner)
         orphans.sort(key=lambda entry: entry.num_tokens if entry.output_token_ids else math.inf)
         return [entry.request_id for entry in orphans if entry.owner is not None]
@@ -474,5 +277,5 @@ class Ledger(Generic[R]):
         entry.attempts += 1
         entry.attempt_id = retry_attempt_id(request_id, entry.attempts)
         self._assign(entry, owner)
-        self._enqueue(entry, owner)  # even with a free batch slot: requests assigned later may be sent earlier
+        self.queues.enqueue(entry, owner)  # even with a free batch slot: requests assigned later may be sent earlier
         return entry

@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Generic
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.frontend.requests.ledger import Ledger, LedgerEntry, R
+from elastic_daemon.frontend.requests.ledger import Ledger
+from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry, R
 
 LATENCY_WINDOW_S = 10.0
 SETTLE_S = 2.0

@@ -11,7 +11,8 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
-from elastic_daemon.frontend.requests.ledger import Ledger, LedgerEntry, Strike
+from elastic_daemon.frontend.requests.ledger import Ledger
+from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry, Strike
 
 OVERFLOW_REASON = (
     "the model's logits for it were NaN or infinite in two attempts, and no damaged weights were found. Its input or "

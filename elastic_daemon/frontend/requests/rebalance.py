@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
 
-from elastic_daemon.frontend.requests.ledger import Ledger, LedgerEntry
+from elastic_daemon.frontend.requests.ledger import Ledger
+from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry
 from elastic_daemon.frontend.requests.routing import RankLoad
 from elastic_daemon.wire.frontend_messages import Membership
 
@@ -46,7 +47,7 @@ def rebalance_waiting(ledger: Ledger[Any], targets: Sequence[int]) -> list[Reque
     if not destinations:
         return []
     for source in sources:
-        ledger.mark_scheduled(source)
+        ledger.queues.mark_scheduled(source)
     owned: dict[int | None, list[LedgerEntry[Any]]] = {source: [] for source in sources}
     for entry in ledger.entries:
         if entry.owner in owned:
@@ -62,7 +63,7 @@ def rebalance_waiting(ledger: Ledger[Any], targets: Sequence[int]) -> list[Reque
         """Check again, because earlier moves may have freed capacity on the entry's rank."""
         assert entry.owner is not None
         load = ledger.loads[entry.owner]
-        return entry.lora_id in load.blocked_loras or load.unscheduled > 0
+        return entry.load.lora_id in load.blocked_loras or load.unscheduled > 0
 
     return list(_move_to_free_ranks(ledger, filter(is_still_waiting, candidates), destinations))
 
@@ -84,26 +85,26 @@ def migrate_from_draining(ledger: Ledger[Any], draining: Collection[int], target
 def is_restoring_from(ledger: Ledger[Any], draining: Collection[int]) -> bool:
     """Return True while requests that left the `draining` ranks load their KV blocks, or are about to."""
     moved = (entry for entry in ledger.entries if entry.moved_from in draining)
-    return any(entry.is_restoring or (entry.owner is None and entry.pool_nodes) for entry in moved)
+    return any(entry.cache.is_restoring or (entry.owner is None and entry.cache.pool_nodes) for entry in moved)
 
 
 def _priority_key(entry: LedgerEntry[Any]) -> tuple[int, bool]:
-    return entry.priority, not entry.output_token_ids
+    return entry.load.priority, not entry.output_token_ids
 
 
 def _find_waiting(entries: Sequence[LedgerEntry[Any]], load: RankLoad) -> list[LedgerEntry[Any]]:
     """Infer a rank's waiting requests: all without a LoRA slot, and the tail of the queue among the others."""
     preempted_before = max(entry.last_token_time for entry in entries) - PREEMPTION_LAG_S
-    silent = [entry for entry in entries if entry.num_prefill_tokens or entry.last_token_time < preempted_before]
+    silent = [entry for entry in entries if entry.load.num_prefill_tokens or entry.last_token_time < preempted_before]
     is_cache_full, count = load.is_kv_cache_full, load.unscheduled
 
     def queue_position(entry: LedgerEntry[Any]) -> tuple[bool, tuple[int, ...]]:
         """A preempted request is at the head of the queue, and runs again as soon as there are free blocks."""
-        is_queued = bool(entry.queue_key) if entry.num_prefill_tokens else is_cache_full
-        return is_queued, entry.queue_key or _priority_key(entry)
+        is_queued = bool(entry.load.queue_key) if entry.load.num_prefill_tokens else is_cache_full
+        return is_queued, entry.load.queue_key or _priority_key(entry)
 
-    queue = sorted((entry for entry in silent if entry.lora_id not in load.blocked_loras), key=queue_position)
-    return [entry for entry in silent if entry.lora_id in load.blocked_loras] + (queue[-count:] if count else [])
+    queue = sorted((entry for entry in silent if entry.load.lora_id not in load.blocked_loras), key=queue_position)
+    return [entry for entry in silent if entry.load.lora_id in load.blocked_loras] + (queue[-count:] if count else [])
 
 
 def _move_to_free_ranks(
@@ -112,7 +113,7 @@ def _move_to_free_ranks(
     loads = ledger.loads
     free = {target: loads[target].free_tokens for target in targets}
     max_free, moves_left = max(free.values()), MAX_MOVES_PER_PASS
-    with_suspects = {entry.owner for entry in ledger.entries if entry.crashes}
+    with_suspects = {entry.owner for entry in ledger.entries if entry.suspicion.crashes}
 
     @cache  # until the next move: thousands of requests may wait for a LoRA slot that no rank has
     def accepting(lora_id: int, resumed: bool) -> list[int]:
@@ -123,15 +124,15 @@ def _move_to_free_ranks(
             break
         if (tokens := entry.num_tokens) > max_free:
             continue
-        eligible = accepting(entry.lora_id, bool(entry.output_token_ids))
+        eligible = accepting(entry.load.lora_id, bool(entry.output_token_ids))
         eligible = [rank for rank in eligible if rank != entry.owner and free[rank] >= tokens]
-        if entry.crashes:  # keep suspects apart, so that the next crash identifies the culprit
+        if entry.suspicion.crashes:  # keep suspects apart, so that the next crash identifies the culprit
             eligible = [rank for rank in eligible if rank not in with_suspects]
         if eligible:
             assert entry.owner is not None
             yield RequestMove(entry.request_id, entry.attempt_id, entry.owner)
             ledger.move(entry, owner := ledger.route(entry, eligible))
-            if entry.crashes:
+            if entry.suspicion.crashes:
                 with_suspects.add(owner)
             free[owner] = loads[owner].free_tokens
             max_free, moves_left = max(free.values()), moves_left - 1

@@ -21,7 +21,8 @@ from vllm.v1.metrics.stats import (
 from vllm.v1.outputs import LogprobsTensors
 
 from elastic_daemon.frontend.engine.failover_client import MembershipResult
-from elastic_daemon.frontend.requests.ledger import MAX_DEATHS, MigrationSummary
+from elastic_daemon.frontend.requests.ledger import MigrationSummary
+from elastic_daemon.frontend.requests.poison import MAX_DEATHS
 from elastic_daemon.frontend.requests.rebalance import MAX_MOVES_PER_PASS
 from elastic_daemon.vllm_compat.requests.resume_request import ADMISSION_KEY, RESUME_KEY
 from elastic_daemon.vllm_compat.versions import V0_36

@@ -25,7 +25,7 @@ from elastic_daemon.frontend.http_server import ApiServer, exit_on_output_handle
 from elastic_daemon.frontend.openai_app import fail_requests
 from elastic_daemon.frontend.request_errors import _ErrorReportingResponses
 from elastic_daemon.frontend.requests.availability import NotServedError
-from elastic_daemon.frontend.requests.ledger import MAX_DEATHS
+from elastic_daemon.frontend.requests.poison import MAX_DEATHS
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire.frontend_messages import FromFrontend, FrontendStats, Membership, RequestsLost, RequestsMoved

@@ -10,7 +10,8 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from elastic_daemon.frontend.requests.ledger import MAX_DEATHS, Ledger, MigrationSummary
+from elastic_daemon.frontend.requests.ledger import Ledger, MigrationSummary
+from elastic_daemon.frontend.requests.poison import MAX_DEATHS
 
 INCARNATIONS = st.integers(1, 5)
 PROMPT = 100
@@ -115,7 +116,7 @@ class LedgerMachine(RuleBasedStateMachine):
         for rid, expected in self.model.items():
             entry = self.ledger.get(rid)
             assert entry is not None
-            assert (entry.owner, list(entry.output_token_ids), entry.deaths) == (
+            assert (entry.owner, list(entry.output_token_ids), entry.suspicion.deaths) == (
                 expected.owner,
                 expected.output,
                 expected.deaths,
@@ -193,7 +194,7 @@ def test_token_resets_deaths() -> None:
     kill_owners(ledger, "r", MAX_DEATHS - 1)
     entry = ledger.start_attempt("r", 1)
     ledger.record_tokens(entry.attempt_id, 1, [], False)
-    assert entry.deaths == MAX_DEATHS - 1, "a message without a token proves nothing"
+    assert entry.suspicion.deaths == MAX_DEATHS - 1, "a message without a token proves nothing"
     ledger.record_tokens(entry.attempt_id, 1, [7], False)
     assert kill_owners(ledger, "r", MAX_DEATHS - 1).given_up == ()
     assert kill_owners(ledger, "r", 1).given_up == ("r",)
@@ -208,7 +209,7 @@ def test_waiting_and_draining_are_not_deaths() -> None:
         ledger.start_attempt("r", 1)
     entry = ledger.get("r")
     assert entry is not None
-    assert entry.deaths == 0
+    assert entry.suspicion.deaths == 0
 
 
 def test_only_an_orphan_can_be_assigned() -> None:

@@ -64,7 +64,7 @@ class Schedule:
 
     def attribute(self):
         if self.unattributed and (
-            culprit := self.ledger.attribute_crash(self.unattributed.pop(), self.pick((True, False)))
+            culprit := self.ledger.suspects.attribute_crash(self.unattributed.pop(), self.pick((True, False)))
         ):
             self.ledger.remove(culprit)
 
@@ -89,24 +89,26 @@ class Schedule:
 
 def check(ledger, rank):
     load, owned = ledger.loads[rank], [entry for entry in ledger.entries if entry.owner == rank]
-    prefilling = [entry for entry in owned if entry.num_prefill_tokens]
+    prefilling = [entry for entry in owned if entry.load.num_prefill_tokens]
     resumed = [entry for entry in prefilling if entry.num_resumed_tokens]
-    blocked = [entry for entry in owned if entry.lora_id in load.blocked_loras]
+    blocked = [entry for entry in owned if entry.load.lora_id in load.blocked_loras]
     for entries, counted in (
         (owned, (load.requests, load.prefill_backlog)),
         (resumed, (load.resumed_prefills, load.resumed_tokens)),
         (blocked, (load.blocked_requests, load.blocked_backlog)),
     ):
-        assert counted == (len(entries), sum(entry.num_prefill_tokens for entry in entries))
-    assert load.cached_backlog == sum(entry.num_cached_tokens for entry in prefilling) <= load.prefill_backlog
+        assert counted == (len(entries), sum(entry.load.num_prefill_tokens for entry in entries))
+    assert load.cached_backlog == sum(entry.cache.num_cached_tokens for entry in prefilling) <= load.prefill_backlog
     assert load.prefixes.num_tokens == sum(load.prefixes.keys.values())
     assert load.new_prefills == len(prefilling) - len(resumed)
-    assert load.requests_by_lora == Counter(entry.lora_id for entry in owned if entry.lora_id)
+    assert load.requests_by_lora == Counter(entry.load.lora_id for entry in owned if entry.load.lora_id)
     assert load.decoding_by_lora == Counter(
-        entry.lora_id for entry in owned if entry.lora_id and not entry.num_prefill_tokens
+        entry.load.lora_id for entry in owned if entry.load.lora_id and not entry.load.num_prefill_tokens
     )
     assert len(load.blocked_loras) == max(len(load.requests_by_lora) - load.capacity.max_loras, 0)
-    assert ledger._queues[rank] == sorted((entry for entry in owned if entry.queue_key), key=attrgetter("queue_key"))
+    assert ledger.queues._queues[rank] == sorted(
+        (entry for entry in owned if entry.load.queue_key), key=attrgetter("load.queue_key")
+    )
     assert 0 <= load.unscheduled <= load.waiting <= load.requests
 
 

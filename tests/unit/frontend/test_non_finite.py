@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from elastic_daemon.frontend.requests.ledger import TOKENS_TO_CLEAR_STRIKE, Ledger
+from elastic_daemon.frontend.requests.ledger import Ledger
+from elastic_daemon.frontend.requests.ledger_entry import TOKENS_TO_CLEAR_STRIKE
 from elastic_daemon.frontend.requests.non_finite import NonFiniteRetries
 
 TIMEOUT_STEPS = 200

@@ -8,13 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from elastic_daemon.frontend.requests.ledger import (
-    ISOLATION_ROUNDS,
-    MAX_CRASHES,
-    MAX_DEATHS,
-    TOKENS_TO_CLEAR_SUSPICION,
-    Ledger,
-)
+from elastic_daemon.frontend.requests.ledger import Ledger
+from elastic_daemon.frontend.requests.poison import ISOLATION_ROUNDS, MAX_CRASHES, MAX_DEATHS, TOKENS_TO_CLEAR_SUSPICION
 
 Poison = Callable[[int, int], bool]
 """Returns whether the next token crashes the rank, given the tokens so far and those from the current owner."""
@@ -84,7 +79,7 @@ class Simulation:
 
     def _attribute(self) -> None:
         for rank, crashed in self.unattributed:
-            if (culprit := self.ledger.attribute_crash(rank, crashed)) is not None:
+            if (culprit := self.ledger.suspects.attribute_crash(rank, crashed)) is not None:
                 self.culprits.append(culprit)
                 self.ledger.remove(culprit)
         self.unattributed.clear()
@@ -160,7 +155,7 @@ def test_suspects_run_one_at_a_time_per_rank() -> None:
         ledger.admit(f"r{number}", "request", 1)
     ledger.admit("other", "request", 2)
     ledger.orphan_requests([1])
-    assert ledger.attribute_crash(1, crashed=True) is None
+    assert ledger.suspects.attribute_crash(1, crashed=True) is None
     assert ledger.assign_orphans([2, 3]) == ["r0", "r1"]
     assert ledger.assign_orphans([2, 3]) == []
     first = ledger.get("r0")
@@ -180,7 +175,7 @@ def test_requests_resume_at_once_after_a_kill() -> None:
     for number in range(MAX_DEATHS):
         ledger.admit(f"r{number}", "request", 1)
     ledger.orphan_requests([1])
-    assert ledger.attribute_crash(1, crashed=False) is None
+    assert ledger.suspects.attribute_crash(1, crashed=False) is None
     assert len(ledger.assign_orphans([2])) == MAX_DEATHS
     assert not ledger.has_orphans
 
@@ -190,12 +185,12 @@ def test_retracted_crash_clears_suspects():
     for name, rank in (("a", 1), ("b", 1), ("c", 1), ("d", 2), ("e", 2)):
         ledger.admit(name, "request", rank)
     ledger.orphan_requests([1, 2])
-    ledger.attribute_crash(1, crashed=True)
-    ledger.attribute_crash(2, crashed=True)
+    ledger.suspects.attribute_crash(1, crashed=True)
+    ledger.suspects.attribute_crash(2, crashed=True)
     assert ledger.assign_orphans([3]) == ["a", "b"]
     for _ in range(2):
-        assert ledger.attribute_crash(1, crashed=False) is None
-    assert [ledger.get(name).crashes for name in ledger] == [0, 0, 0, 1, 1]
+        assert ledger.suspects.attribute_crash(1, crashed=False) is None
+    assert [ledger.get(name).suspicion.crashes for name in ledger] == [0, 0, 0, 1, 1]
     assert ledger.assign_orphans([3]) == ["c", "d", "e"]
 
 
@@ -203,14 +198,14 @@ def test_suspect_waits_for_exit_reason() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("suspect", "request", 1)
     ledger.orphan_requests([1])
-    ledger.attribute_crash(1, crashed=True)
+    ledger.suspects.attribute_crash(1, crashed=True)
     ledger.assign_orphans([2])
     ledger.orphan_requests([2])
     assert ledger.assign_orphans([3]) == []
-    assert ledger.attribute_crash(2, crashed=False) is None
+    assert ledger.suspects.attribute_crash(2, crashed=False) is None
     assert ledger.assign_orphans([3]) == ["suspect"]
     ledger.orphan_requests([3])
-    assert ledger.attribute_crash(3, crashed=True) == "suspect"
+    assert ledger.suspects.attribute_crash(3, crashed=True) == "suspect"
 
 
 def test_many_suspects_finish_in_isolation_rounds() -> None:
@@ -218,7 +213,7 @@ def test_many_suspects_finish_in_isolation_rounds() -> None:
     for number in range(400):
         ledger.admit(f"r{number}", "request", 1)
     ledger.orphan_requests([1])
-    ledger.attribute_crash(1, crashed=True)
+    ledger.suspects.attribute_crash(1, crashed=True)
     rounds = 0
     while ledger.has_orphans:
         rounds += 1

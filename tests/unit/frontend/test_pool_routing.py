@@ -57,7 +57,7 @@ def test_long_request_stays_on_its_node_as_a_cheap_load(move):
 @pytest.mark.parametrize("options", [{"pool": False}, {"tokens": SHORT}], ids=["no pool", "short"])
 def test_request_outside_the_pool_is_routed_by_load(move, options):
     entry = move(make_ledger(**options))
-    assert (entry.owner, entry.num_cached_tokens, entry.is_restoring) == (FAR, 0, False)
+    assert (entry.owner, entry.cache.num_cached_tokens, entry.cache.is_restoring) == (FAR, 0, False)
 
 
 @pytest.mark.parametrize("lacks", ["batch slot", "KV cache"])
@@ -68,19 +68,19 @@ def test_capacity_elsewhere_outweighs_the_pool(move, lacks):
     else:
         ledger.loads[NEAR].kv_cache_usage = 0.85
     entry = move(ledger)
-    assert (entry.owner, entry.num_cached_tokens) == (FAR, 0)
+    assert (entry.owner, entry.cache.num_cached_tokens) == (FAR, 0)
 
 
 def test_unfinished_prefill_prefers_its_node_but_counts_in_full(move):
     entry = move(make_ledger(has_output=False))
-    assert (entry.owner, entry.num_cached_tokens) == (NEAR, 0)
+    assert (entry.owner, entry.cache.num_cached_tokens) == (NEAR, 0)
 
 
 def test_request_follows_its_transferred_blocks():
     ledger = make_ledger()
     ledger.loads[GONE].pool_nodes = "c", "a"
     entry = drain(ledger)
-    assert entry.owner == NEAR and entry.is_restoring
+    assert entry.owner == NEAR and entry.cache.is_restoring
 
 
 def test_blocks_stay_on_their_node_if_the_next_owner_dies_before_a_token():

@@ -163,7 +163,7 @@ def test_a_rank_gets_one_suspect_at_a_time():
     add_running(ledger, 1, 10, 10)
     ledger.orphan_requests([0])
     ledger.assign_orphans([1])
-    ledger.attribute_crash(0, crashed=True)
+    ledger.suspects.attribute_crash(0, crashed=True)
     assert names(rebalance_waiting(ledger, (1, 2))) == ["r0"]
     assert rebalance_waiting(ledger, (1, 2)) == []
     ledger.record_tokens("r0~3", 2, [7, 8], False)
@@ -185,7 +185,7 @@ def test_requests_move_at_most_once_and_never_into_a_queue(requests):
     while moves := rebalance_waiting(ledger, ranks):
         for entry in map(ledger.get, names(moves)):
             load = ledger.loads[entry.owner]
-            assert not load.unscheduled and entry.lora_id not in load.blocked_loras
+            assert not load.unscheduled and entry.load.lora_id not in load.blocked_loras
         moved += names(moves)
     assert len(moved) == len(set(moved))
     for name in ledger:

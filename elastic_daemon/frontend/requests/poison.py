@@ -1,0 +1,109 @@
+"""Finds the request that crashes the ranks that compute it.
+
+After a crash, all of the rank's requests are suspects until they get tokens elsewhere. Only a few suspects run on each
+rank at a time, so that further crashes isolate the culprit, which is given up. An external kill or a GPU failure
+creates no suspects.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry
+
+MAX_DEATHS = 5
+"""A request is given up when this many owners in a row die, for any reason, before it gets a token. Unrelated deaths do
+not occur that often between two tokens."""
+
+MAX_CRASHES = 2
+"""A request is given up when this many owners in a row crash, and no other request was on all of them."""
+
+TOKENS_TO_CLEAR_SUSPICION = 2
+"""This many tokens from one owner clear a suspect: one from the prefill, and one from a decode step."""
+
+ISOLATION_ROUNDS = 4
+"""Each rank runs just enough suspects at once to try all of them in this many rounds."""
+
+
+def record_death(entry: LedgerEntry[Any]) -> bool:
+    """Record that a request's owner has died, and return whether the request must be given up."""
+    entry.suspicion.deaths += 1
+    entry.suspicion.last_dead_owner = entry.owner
+    return entry.suspicion.deaths >= MAX_DEATHS
+
+
+def record_output(entry: LedgerEntry[Any], has_tokens: bool) -> bool:
+    """Weigh an output that the entry already contains, and return whether the request is free of suspicion."""
+    suspicion = entry.suspicion
+    if has_tokens:
+        suspicion.deaths = 0
+    if suspicion.crashes or suspicion.last_dead_owner is not None:
+        if len(entry.output_token_ids) - entry.num_resumed_tokens < TOKENS_TO_CLEAR_SUSPICION:
+            return False
+        suspicion.crashes, suspicion.last_dead_owner = 0, None
+    return True
+
+
+class SuspectQuota:
+    """Limits the suspects on each rank, during one assignment of orphans."""
+
+    def __init__(self, owners: Iterable[int | None], max_per_rank: int) -> None:
+        self._counts, self._max_per_rank = Counter(owners), max_per_rank
+
+    def eligible(self, entry: LedgerEntry[Any], targets: Sequence[int]) -> Sequence[int]:
+        """Return the ranks that may take a request. A suspect waits until it is known if its last owner crashed."""
+        if not entry.suspicion.crashes:
+            return targets
+        if entry.suspicion.last_dead_owner is not None:
+            return ()
+        return [rank for rank in targets if self._counts[rank] < self._max_per_rank]
+
+    def take(self, entry: LedgerEntry[Any], owner: int) -> None:
+        self._counts[owner] += entry.suspicion.crashes > 0
+
+
+class Suspects:
+    """Attributes crashes to requests. `entries` is a live view of the ledger."""
+
+    def __init__(self, entries: Collection[LedgerEntry[Any]]) -> None:
+        self._entries = entries
+        self._num_suspects = 0  # as of the last crash
+
+    def attribute_crash(self, incarnation: int, crashed: bool) -> str | None:
+        """Record whether a dead incarnation crashed or was killed. A later call may retract a crash.
+
+        Return the request that caused the crash, if that is certain. The caller must fail it.
+        """
+        affected = {e.request_id: e.suspicion for e in self._entries if e.suspicion.last_dead_owner == incarnation}
+        for suspicion in affected.values():
+            suspicion.last_dead_owner = None
+            if crashed:
+                suspicion.crashes, suspicion.last_crashed_owner = suspicion.crashes + 1, incarnation
+        if not crashed:
+            self._retract_crash(incarnation)
+            return None
+        self._num_suspects = sum(entry.suspicion.crashes > 0 for entry in self._entries)
+        max_crashes = max((suspicion.crashes for suspicion in affected.values()), default=0)
+        if max_crashes < MAX_CRASHES:
+            return None
+        suspects = {request_id for request_id, suspicion in affected.items() if suspicion.crashes == max_crashes}
+        is_certain = len(suspects) == 1
+        for entry in self._entries:
+            if entry.request_id not in suspects and (is_certain or entry.request_id in affected):
+                entry.suspicion.crashes = 0
+        return suspects.pop() if is_certain else None
+
+    def make_quota(self, num_ranks: int) -> SuspectQuota:
+        suspects = [entry for entry in self._entries if entry.suspicion.crashes]
+        max_per_rank = math.ceil(self._num_suspects / (ISOLATION_ROUNDS * num_ranks))
+        if any(entry.suspicion.crashes >= MAX_CRASHES for entry in suspects):
+            max_per_rank = 1
+        return SuspectQuota((entry.owner for entry in suspects), max_per_rank)
+
+    def _retract_crash(self, incarnation: int) -> None:
+        for suspicion in (entry.suspicion for entry in self._entries):
+            if suspicion.crashes and suspicion.last_crashed_owner == incarnation:
+                suspicion.crashes, suspicion.last_crashed_owner = suspicion.crashes - 1, None
