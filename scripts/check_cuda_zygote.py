@@ -23,7 +23,7 @@ from contextlib import AbstractContextManager
 import configure_published
 
 PACKAGES = ("elastic_daemon", "watchdog", "tests.gpu", "bench.gpu", "bench.gpu_drill")
-SKIPPED_MODULES = re.compile(r"\.(__main__|on_ray|runner_v1|worker\.cpu)\b")
+SKIPPED_MODULES = re.compile(r"\.(__main__|cluster\.ray|runner_v1|worker\.cpu)\b")
 """Programs, the extra `ray`, and the code that only vLLM 0.32 runs."""
 
 Check = tuple[str, Callable[[], object]]

@@ -182,7 +182,7 @@ class Vllm035(Vllm032):
     batch_variant_layers = ""
     needs_scheduler_fixes = False
     lora_bypassing_layers = ()
-    missing_options = OPTIONS_SINCE_0_36
+    missing_options: ClassVar[Mapping[str, object]] = OPTIONS_SINCE_0_36
     scaled_down_models_tested = True
 
     def set_memory_defaults(self, args: Namespace) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elastic_daemon.node.processes.installed_code import require_unchanged_versions
 from elastic_daemon.node.zygote.fork_server import ForkServer, close_all
@@ -13,9 +13,6 @@ from elastic_daemon.node.zygote.model import ConfiguredModel
 from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
 from elastic_daemon.vllm_compat.devices import VISIBLE_DEVICES_ENV, choose_device, nccl_channel_env
 from elastic_daemon.wire.zygote_messages import Forked, ForkRank
-
-if TYPE_CHECKING:
-    from vllm.config import VllmConfig
 
 
 def fork_rank(server: ForkServer, model: ConfiguredModel, request: ForkRank) -> Forked:
@@ -59,7 +56,7 @@ def _run_tp_worker(model: ConfiguredModel, request: ForkRank, shard: int, fd: in
     run_tp_worker(_make_rank_config(model, request, shard=shard), request, fd)
 
 
-def _make_rank_config(model: ConfiguredModel, request: ForkRank, **shard_fields: Any) -> VllmConfig:
+def _make_rank_config(model: ConfiguredModel, request: ForkRank, **shard_fields: Any) -> Any:
     from elastic_daemon.vllm_compat.config.rank import build_rank_config
     from elastic_daemon.vllm_compat.rank_plan import RankPlan
 

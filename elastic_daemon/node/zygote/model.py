@@ -21,8 +21,6 @@ from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
 from elastic_daemon.wire.zygote_messages import Configure, DownloadProgress, ModelInfo
 
 if TYPE_CHECKING:
-    from vllm.config import VllmConfig
-
     from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
     from elastic_daemon.vllm_compat.config.build import Deployment
 
@@ -94,7 +92,7 @@ def configure_model(
     checkpoint = pin_model(deployment.config.model_config, identity)
     aux_files = AuxiliaryFiles.from_args(deployment.args)
     snapshots = HubSnapshots(request.stall_timeout_s, on_progress, with_weights=not is_gpuless())
-    directory = _download(deployment.config, snapshots)
+    directory = _download(deployment, snapshots)
     model = ConfiguredModel(deployment, checkpoint, aux_files, snapshots, directory, request.integrity_checks, packages)
     kv_pool_info = _configure_kv_pool(model) if request.kv_pool else {}
     require_cuda_uninitialized()
@@ -107,12 +105,13 @@ def configure_model(
     return model, _describe(model, kv_pool_info)
 
 
-def _download(config: VllmConfig, snapshots: HubSnapshots) -> str:
+def _download(deployment: Deployment, snapshots: HubSnapshots) -> str:
     """Download the model, its tokenizer and its draft model. Return the directory of the model's weights."""
     from elastic_daemon.patches.overrides import override_attrs
     from elastic_daemon.vllm_compat.checkpoint.identity import pin_draft_model
     from elastic_daemon.vllm_compat.requests.grammar_backends import preload_grammar_backends
 
+    config = deployment.config
     model, load_config, speculative = config.model_config, config.load_config, config.speculative_config
     directory = snapshots.add_model(model, load_config)
     if tokenizer := snapshots.add_tokenizer(model, load_config):

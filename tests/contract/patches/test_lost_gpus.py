@@ -152,7 +152,7 @@ def test_vllm_and_torch_see_only_responsive_gpus(simulator, tmp_path):
     with NvmlChild({**driver_environment(tmp_path), "CUDA_VISIBLE_DEVICES": ",".join(uuids)}, start=False) as zygote:
         zygote(ZYGOTE, wait_s=150)
         assert zygote("torch.cuda._device_count_nvml()") == -1, "torch would fall back to CUDA"
-        zygote("nvml.install()")
+        zygote("lost_gpus.install()")
         assert zygote("torch.cuda._device_count_nvml()") == 3
         assert zygote("torch.cuda._raw_device_count_nvml()") == 4
         assert zygote(by_index) == [1, 1, 2, 3]
