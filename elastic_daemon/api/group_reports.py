@@ -24,17 +24,14 @@ class RecoveryHistory:
     before it in a drain. The incarnation that the request left links the two.
     """
 
-    def __init__(self) -> None:
-        self._rows: deque[dict[str, Any]] = deque(maxlen=MAX_RECOVERIES)
-        self._store: LineStore | None = None
+    def __init__(self, store: LineStore | None = None) -> None:
+        """Load the reports in `store`, and add all later ones to it."""
+        self._store = store
+        stored = () if store is None else map(json.loads, store.lines())
+        rows = {(row["epoch"], row["ended"]): row for row in stored}  # the last version of each
+        self._rows: deque[dict[str, Any]] = deque(sorted(rows.values(), key=lambda row: row["epoch"]), MAX_RECOVERIES)
         self._row_by_incarnation: dict[int, dict[str, Any]] = {}
         self._early_tokens: defaultdict[int, Counter[str]] = defaultdict(Counter)  # by incarnation
-
-    def attach_store(self, store: LineStore) -> None:
-        """Load the stored reports, and store all later ones."""
-        rows = {(row["epoch"], row["ended"]): row for row in map(json.loads, store.lines())}  # the last version of each
-        self._rows.extend(sorted(rows.values(), key=lambda row: row["epoch"]))
-        self._store = store
 
     def record(self, report: RecoveryReport, active: int, ended_at: float, lost: Iterable[int] = ()) -> None:
         """Add a recovery that ended at the Unix time `ended_at`, with `active` ranks and without the `lost` ones."""

@@ -1,7 +1,6 @@
-"""The agent, which runs the ranks of a worker node and relays their connections to the head node.
+"""The agent, which connects a worker's `Node` to the head: it joins, relays commands and reports, and leaves.
 
-It owns this node's runtime directory, fence word, zygote and lifelines, but the supervisor makes all decisions. Its
-ranks outlive the head, so that the next one can adopt them.
+Its ranks outlive the head, so that the next one can adopt them.
 """
 
 from __future__ import annotations
@@ -10,59 +9,38 @@ import asyncio
 import base64
 import contextlib
 import math
-import os
 import shutil
 import time
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, assert_never
+from typing import Final
 
 import structlog
 
 from elastic_daemon.cluster.client_proxy import ClientPorts
 from elastic_daemon.cluster.compatibility import node_protocol
 from elastic_daemon.cluster.head_monitor import SILENT_AFTER_S, HeadMonitor
-from elastic_daemon.cluster.kv_transfer import KvEndpoint
 from elastic_daemon.cluster.rank_proxy import RankProxy
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller.nodes.head_failover import ReplicatedState
 from elastic_daemon.controller.protocol import Identity
-from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError, StartError
-from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint
-from elastic_daemon.node.checkpoint_watch import watch_checkpoint
-from elastic_daemon.node.expert_copies.store import CopyStore
+from elastic_daemon.errors import ConfigError, ElasticError, StartError
 from elastic_daemon.node.kv_pool.directory import PoolDirectory
-from elastic_daemon.node.kv_pool.manager import NodePool
 from elastic_daemon.node.network import get_interface_address
-from elastic_daemon.node.processes.children import ChildProcesses
-from elastic_daemon.node.processes.launcher import ZygoteClient, ZygoteProcess, become_subreaper, reap_orphans
+from elastic_daemon.node.node import Node, NodeConfig
+from elastic_daemon.node.processes.launcher import ZygoteProcess, become_subreaper, reap_orphans
 from elastic_daemon.node.runtime.directory import RuntimeDir
-from elastic_daemon.node.runtime.rank_files import remove_heartbeat_pages, try_unlink
-from elastic_daemon.node.watchdog.agent_handler import AgentWatchdogHandler
-from elastic_daemon.node.watchdog.gpus import (
-    VISIBLE_DEVICES_ENV,
-    GpuAllowList,
-    GpuDiscoveryError,
-    create_simulated_gpus,
-    query_gpus,
-)
-from elastic_daemon.node.watchdog.handler import RankBindings
-from elastic_daemon.node.watchdog.process import WatchdogProcess, WatchdogState
+from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuDiscoveryError
+from elastic_daemon.node.watchdog.handler import WatchedRanks
+from elastic_daemon.node.watchdog.process import WatchdogState
+from elastic_daemon.node.watchdog.routes import serve_watchdog_routes
 from elastic_daemon.settings.schema import Device, WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.wire import node_messages as m
+from elastic_daemon.wire import agent_messages as m
 from elastic_daemon.wire.codec import MAX_LINE_BYTES, Decoder, InvalidMessage, encode
-from elastic_daemon.wire.copy_messages import KnownCopies
-from elastic_daemon.wire.transfer_messages import ReceiveKv, SendKv
-from elastic_daemon.wire.zygote_messages import (
-    AccessResult,
-    CheckAccess,
-    Configure,
-    ForkRank,
-    GetModelDigest,
-    ModelDigest,
-    ModelInfo,
-)
+from elastic_daemon.wire.node_messages import FenceEpoch
+from elastic_daemon.wire.zygote_messages import Configure
 from watchdog.heartbeat.remote_page import export_page
 from watchdog.heartbeat.writer import page_path
 from watchdog.policy.state import STATE_FILE_NAME, default_state_dir
@@ -77,7 +55,6 @@ TO_AGENT: Final = Decoder[m.ToAgent](m.ToAgent)
 HEARTBEAT_INTERVAL_S: Final = 0.1
 RETRY_INTERVAL_S: Final = 0.2
 SLOW_RETRY_INTERVAL_S: Final = 1.0  # after HEAD_LOST_AFTER_S
-KILL_TIMEOUT_S: Final = 5.0
 STOP_TIMEOUT_S: Final = 15.0  # from a signal to the exit of the last process, not counting the time to drain requests
 JOB_STOP_WINDOW_S: Final = 2.0  # signals within this time are one stop of the whole job, whichever node gets its first
 
@@ -101,8 +78,18 @@ class AgentConfig:
     head_timeout_s: float | None = None  # None: as the head says
     hosts_key: Path | None = None
 
+    def for_node(self, runtime_dir: Path) -> NodeConfig:
+        # The quarantine of real GPUs must survive a reboot, so they use the watchdog's default state directory.
+        simulated = () if self.device is Device.CUDA else ("--state-dir", str(runtime_dir / "state"), "--simulated")
+        options = *simulated, *self.watchdog_flags
+        return NodeConfig(
+            self.device, WatchdogMode.SPAWN, options, lambda: get_interface_address(self.interface), self.hosts_key
+        )
+
 
 class Agent:
+    """Holds what the master process holds on the head node: the runtime directory, the zygote and the pool's files."""
+
     def __init__(
         self,
         config: AgentConfig,
@@ -115,43 +102,21 @@ class Agent:
         self._config = config
         self._notifier = notifier
         self._runtime = runtime
-        self._fence = runtime.initialize()
+        fence = runtime.initialize()
         self._proxy = proxy
         self._head = HeadMonitor(proxy, self._kill_cut_off)
         self._clients = clients
-        self._tasks = BackgroundTasks(lambda error: self._stop(1, error))
+        self._tasks = BackgroundTasks(self.on_error)
         self._events = EventLog()
-        on_gpus = config.device is Device.CUDA
-        # The quarantine of real GPUs must survive a reboot, so they use the watchdog's default state directory.
-        options = () if on_gpus else ("--state-dir", str(runtime.path / "state"), "--simulated")
-        self._watchdog = WatchdogProcess(
-            WatchdogMode.SPAWN, runtime.path, (*options, *config.watchdog_flags), self._events
-        )
-        allowed = GpuAllowList(os.environ.get(VISIBLE_DEVICES_ENV) if on_gpus else None)
-        self._watchdog_handler = AgentWatchdogHandler(self._rank_bindings, allowed, self._events)
-        self._watchdog_handler.send_report = self._send
-        self._gpus: tuple[str, ...] = ()
-        self._rank_gpus: dict[Identity, tuple[str, ...]] = {}
-        self._exit_code: asyncio.Future[int]
-        self._zygote_process = ZygoteProcess((), config.interface, runtime.scratch)
-        self._zygote: ZygoteClient
-        self._ranks: ChildProcesses
+        self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._zygote = ZygoteProcess((), config.interface, runtime.scratch)
+        self._kv_pool_dir = PoolDirectory(runtime, wanted=False)
+        self._node = Node(config.for_node(runtime.path), self, self._events, runtime, fence, self._zygote.handle)
         self._join_lock = asyncio.Lock()
         self._daemon_id = ""
         self._ready: m.AgentReady | None = None
         self._configure_request: Configure | None = None
-        self._checkpoint = ResidentCheckpoint()
-        self._copies = CopyStore(runtime, self._send)
-        self._kv_pool_dir = PoolDirectory(runtime, wanted=False)
-        self._kv_pool = NodePool(runtime, self._events, lambda: self._ranks.rank_pids, self._are_moves_pending)
         self._moves_pending = True  # as the head last reported
-        self._kv_endpoint = KvEndpoint(
-            lambda: get_interface_address(config.interface),
-            config.hosts_key,
-            runtime,
-            lambda: self._kv_pool.rank_bytes,
-            self._send,
-        )
         self._supervisor: asyncio.StreamWriter | None = None
         self._state: ReplicatedState | None = None  # for the next head
         self._head_timeout_s = 0.0
@@ -170,52 +135,64 @@ class Agent:
         """Run until stopped, and return the exit status."""
         install_caller_runs_executor()
         become_subreaper()
-        remove_heartbeat_pages(self._runtime.stable_path)
-        self._exit_code = asyncio.get_running_loop().create_future()
+        await self._node.connect()
         if self._config.device is Device.CUDA:
             _migrate_watchdog_state(self._runtime.path)
-            self._start_watchdog(await self._find_gpus())
+            await self._find_gpus()
+            self._node.start()
         await self._proxy.open(self._runtime)
-        await self._connect_zygote()
         self._tasks.spawn(self._heartbeat_loop())
         self._tasks.spawn(self._head.run())
-        self._tasks.spawn(self._copies.run())
-        self._tasks.spawn(self._kv_pool.run())
         self._tasks.spawn(self._connection_loop())
-        self._tasks.spawn(watch_checkpoint(lambda: self._ready.model_info if self._ready else None))
-        self._tasks.spawn(self._watchdog_handler.serve(self._runtime.http_socket))
+        self._tasks.spawn(serve_watchdog_routes(self._node.watchdog_handler, self._runtime.http_socket))
         try:
             return await self._exit_code
         finally:
             await self._clients.close()
-            await self._watchdog.close()
-            self._ranks.kill_all()
-            await self._ranks.wait_all(KILL_TIMEOUT_S)
-            self._zygote.stop()
-            self._zygote_process.kill()
+            await self._node.close()
+            self._zygote.kill()
             self._kv_pool_dir.close()
-            remove_heartbeat_pages(self._runtime.stable_path)
             await self._proxy.close()
             await self._tasks.drain(0.0)
 
-    def _start_watchdog(self, gpus: tuple[str, ...]) -> None:
-        self._gpus = self._watchdog_handler.initial_gpus = gpus
-        self._tasks.spawn(self._watchdog.run())
-
-    async def _find_gpus(self) -> tuple[str, ...]:
-        """Return the usable GPUs. Raises StartError or ConfigError."""
-        ranks = self._config.ranks
+    async def _find_gpus(self) -> None:
+        """Raises StartError or ConfigError."""
         try:
-            gpus = self._watchdog_handler.initialize(await query_gpus())
+            await self._node.list_gpus()
         except GpuDiscoveryError as error:
             raise StartError(f"cannot list the GPUs of this node: {error}") from error
-        if not gpus:
+        ranks, count = self._config.ranks, len(self._node.gpus or ())
+        if not count:
             raise StartError(f"this node has no usable GPU. Check `nvidia-smi -L` and ${VISIBLE_DEVICES_ENV}")
-        if ranks is not None and ranks < len(gpus):
-            raise ConfigError(f"--ranks {ranks}: this node has {len(gpus)} GPUs. Select some in ${VISIBLE_DEVICES_ENV}")
-        if ranks is not None and ranks > len(gpus):  # a failed GPU must not keep the others out of service
-            log.warning("gpus_missing", reason=f"--ranks {ranks}: this node joins with only {len(gpus)} GPUs")
-        return gpus
+        if ranks is not None and ranks < count:
+            raise ConfigError(f"--ranks {ranks}: this node has {count} GPUs. Select some in ${VISIBLE_DEVICES_ENV}")
+        if ranks is not None and ranks > count:  # a failed GPU must not keep the others out of service
+            log.warning("gpus_missing", reason=f"--ranks {ranks}: this node joins with only {count} GPUs")
+
+    # The node's owner
+
+    def report(self, report: m.FromAgent) -> None:
+        if self._supervisor is not None and not self._supervisor.is_closing():
+            self._supervisor.write(encode(report))
+
+    def get_watched_ranks(self) -> WatchedRanks:
+        gpus = self._node.rank_gpus
+        return WatchedRanks({rank: (gpus.get(rank, ()), pids) for rank, pids in self._node.ranks.pids.items()})
+
+    def on_zygote_exit(self) -> None:
+        self._stop(1, "the zygote exited, and its children with it")
+
+    def on_error(self, error: str) -> None:
+        self._stop(1, error)
+
+    def are_moves_pending(self) -> bool:
+        """Without a head, assume that the next one will resume requests on the remaining ranks."""
+        return self._moves_pending if self._joined else bool(self._node.ranks.pids)
+
+    async def check_runtime_dir(self) -> None:
+        self._check_runtime_dir(None)
+
+    # Leaving
 
     def stop(self) -> None:
         """Begin to stop. Ranks serve until the head has moved them away, or has finished its own shutdown.
@@ -229,7 +206,7 @@ class Agent:
             self._extend_stop_timeout()
             if not self._accepts_clients:
                 self._clients.stop_listening()
-            if self._daemon_id and (self._joined or self._ranks.rank_pids):
+            if self._daemon_id and (self._joined or self._node.ranks.pids):
                 self._tasks.spawn(self._stop_after_drain(now + JOB_STOP_WINDOW_S))
             else:
                 self._stop(0, "stop requested")
@@ -238,7 +215,7 @@ class Agent:
 
     def _announce_leave(self) -> None:
         if self._joined and self._leaving and (remaining_s := self._leave_deadline - time.monotonic()) > 0:
-            self._send(m.AgentLeaving(remaining_s))
+            self.report(m.AgentLeaving(remaining_s))
 
     async def _stop_after_drain(self, earliest: float) -> None:
         # If the daemon is being stopped too, its requests finish sooner on all ranks.
@@ -246,7 +223,7 @@ class Agent:
         self._leaving = True
         self._announce_leave()
         while True:
-            leaving = self._ranks.rank_pids and self._head.silent_s < ABANDON_LEAVE_AFTER_S
+            leaving = self._node.ranks.pids and self._head.silent_s < ABANDON_LEAVE_AFTER_S
             if time.monotonic() >= max(self._drain_deadline, self._leave_deadline if leaving else 0.0):
                 return self._stop(0, "stop requested")
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
@@ -261,45 +238,14 @@ class Agent:
             (log.error if code else log.info)("agent_stopped", reason=reason)
             self._exit_code.set_result(code)
 
-    async def _connect_zygote(self) -> None:
-        self._zygote = ZygoteClient(self._zygote_process.handle, self._send)
-        self._ranks = ChildProcesses(
-            self._zygote, self._tasks, self._events, self._on_rank_exit, lambda: None, lambda _status: None
-        )
-        self._ranks.on_rank_reaped = lambda identity, status: self._send(m.RankReaped(*identity, status))
-        process = self._zygote_process
-        await self._zygote.connect(lambda: self._on_zygote_exit(process))
-
-    def _on_zygote_exit(self, process: ZygoteProcess) -> None:
-        if process is self._zygote_process:
-            self._stop(1, "the zygote exited, and its children with it")
-
-    async def _reset(self) -> None:
-        """Discard all state of the previous daemon, because a new one counts epochs and incarnations from the start."""
-        self._kill_ranks()
-        await self._ranks.wait_all(KILL_TIMEOUT_S)
-        previous = self._zygote_process
-        self._zygote_process = ZygoteProcess((), self._config.interface, self._runtime.scratch)
-        self._ready = self._configure_request = None
-        self._zygote.stop()
-        previous.kill()
-        self._reset_counters()
-        self._kv_pool_dir.close()
-        await self._copies.clear()
-        await self._connect_zygote()
-
-    def _reset_counters(self) -> None:
-        for lifeline in self._runtime.scratch.glob("lifeline-*"):
-            try_unlink(lifeline)
-        self._fence.reset()
-        self._kv_pool.clear()
+    # The connection to the head
 
     async def _connection_loop(self) -> None:
         while not self._exit_code.done():
             path = self._runtime.control_socket  # through the proxy, like the ranks
             reader, self._supervisor = await asyncio.open_unix_connection(path, limit=MAX_LINE_BYTES)
             try:
-                self._send(self._make_hello())
+                self.report(self._make_hello())
                 self._reported_watchdog = m.NodeWatchdogStatus()  # a new supervisor knows of no watchdog error
                 async for message in TO_AGENT.messages(reader):
                     self._head.on_message()
@@ -322,7 +268,7 @@ class Agent:
             self._logged_errors.clear()
         elif error not in self._logged_errors:
             self._logged_errors.add(error)
-            log.warning("first_host_out_of_reach", reason=error)
+            log.warning("head_unreachable", reason=error)
         self._logged_error = error
 
     def _check_head(self) -> None:
@@ -338,18 +284,13 @@ class Agent:
             if silent_s > EXIT_AFTER_S:
                 self._stop(0, f"the head node has not responded for {EXIT_AFTER_S:g} s")
         timeout_s = max(HEAD_LOST_AFTER_S if self._config.once else self._head_timeout_s, SILENT_AFTER_S)
-        if silent_s > timeout_s and self._ranks.rank_pids:
-            log.warning("ranks_ended", reason=f"the head node has not responded for {timeout_s:g} s")
+        if silent_s > timeout_s and self._node.ranks.pids:
+            log.warning("ranks_stopped", reason=f"the head node has not responded for {timeout_s:g} s")
             self._kill_ranks()
 
     def _kill_ranks(self) -> None:
         self._state = None
-        self._ranks.kill_all()
-        self._kv_pool.clear()
-
-    def _are_moves_pending(self) -> bool:
-        """Without a head, assume that the next one will resume requests on the remaining ranks."""
-        return self._moves_pending if self._joined else bool(self._ranks.rank_pids)
+        self._node.kill_ranks()
 
     def unready_reason(self) -> str | None:
         """For the readiness probe. The last report holds through a failover, which should not disturb a rollout."""
@@ -360,15 +301,11 @@ class Agent:
         return self._unready_reason
 
     def _make_hello(self) -> m.AgentHello:
-        ranks = tuple(m.RemoteRank(*identity, pids) for identity, pids in self._ranks.rank_pids.items())
+        ranks = tuple(m.RunningRank(*identity, pids) for identity, pids in self._node.ranks.pids.items())
         store = self._proxy.store_port, self._proxy.store_host
         state = "" if self._state is None or self._config.once else encode(self._state).decode()
-        name, version = self._config.name, self._config.version
-        return m.AgentHello(name, version, self._gpus, ranks, self._daemon_id, *store, node_protocol(), state)
-
-    def _send(self, message: m.FromAgent) -> None:
-        if self._supervisor is not None and not self._supervisor.is_closing():
-            self._supervisor.write(encode(message))
+        name, version, gpus = self._config.name, self._config.version, self._node.gpus or ()
+        return m.AgentHello(name, version, gpus, ranks, self._daemon_id, *store, node_protocol(), state)
 
     async def _on_message(self, message: m.ToAgent) -> None:
         match message:
@@ -391,31 +328,9 @@ class Agent:
                 self._unready_reason, self._moves_pending = unready_reason, moves_pending
             case ReplicatedState():
                 self._state = message
-            case KnownCopies():
-                self._copies.update(message)
-            case ReceiveKv() | SendKv():
-                self._tasks.spawn(self._kv_endpoint.handle(message))
             case m.LeaveRejected(reason):
                 log.warning("leave_rejected", reason=reason)
                 self._leave_deadline = 0.0
-            case m.StartRemoteRank(request, gpus):
-                self._rank_gpus[request.rank, request.incarnation] = gpus
-                self._tasks.spawn(self._fork_rank(request))
-            case m.KillRemoteRank(rank, incarnation, dump_stacks):
-                self._ranks.kill_rank((rank, incarnation), dump_stacks)
-            case m.WatchLifeline(rank, incarnation, lifeline):
-                self._ranks.watch_lifeline((rank, incarnation), lifeline)
-            case m.FenceEpoch(epoch):
-                self._fence.fence(epoch)
-                self._send(m.EpochFenced(epoch))
-                if not self._verdicts_resent:  # after a failover, the supervisor drops verdicts until its first fence
-                    self._verdicts_resent = True
-                    self._watchdog_handler.request_resend()
-            case m.ReleaseGpu(gpu):
-                self._watchdog_handler.release_gpu(gpu)
-            case m.PrefetchCheckpoint():
-                if self._ready and self._configure_request and (directory := self._ready.model_info.directory):
-                    self._tasks.spawn(self._checkpoint.prefetch(Path(directory), self._configure_request.arguments))
             case m.ShutdownStarted(remaining_s):
                 self._drain_deadline = time.monotonic() + remaining_s
                 self._extend_stop_timeout()
@@ -429,7 +344,11 @@ class Agent:
                 if self._config.once or self._stop_requested_at is not None:
                     self._stop(0, "the daemon has shut down")
             case _:
-                assert_never(message)
+                self._node.handle(message)
+                # After a failover, the supervisor drops verdicts until its first fence.
+                if isinstance(message, FenceEpoch) and not self._verdicts_resent:
+                    self._verdicts_resent = True
+                    self._node.watchdog_handler.request_resend()
 
     @property
     def _accepts_clients(self) -> bool:
@@ -440,100 +359,70 @@ class Agent:
         if self._accepts_clients:
             await self._clients.open()
 
-    async def _join(self, join_config: m.JoinConfig) -> None:
+    # Joining
+
+    async def _join(self, invitation: m.JoinConfig) -> None:
+        """Configure the head's model, once per daemon, and report the result."""
         async with self._join_lock:
-            await self._configure(join_config)
-
-    async def _configure(self, join_config: m.JoinConfig) -> None:
-        """Have the zygote validate the head node's configuration, once per daemon, and report the result."""
-        if join_config.adopt and self._daemon_id != join_config.daemon_id:
-            self._daemon_id = join_config.daemon_id
-            if not self._ranks.rank_pids:  # the new head may count from the start
-                self._reset_counters()
-                await self._copies.clear()
-            log.info("joined", life=self._daemon_id, adopted_ranks=len(self._ranks.rank_pids))
-        if self._daemon_id != join_config.daemon_id or self._configure_request != join_config.configure:
-            if self._configure_request is not None:
-                self._drain_deadline = 0.0
-                await self._reset()
-            self._daemon_id, self._configure_request = join_config.daemon_id, join_config.configure
-            log.info("joined", life=join_config.daemon_id)
-        self._proxy.admit_ranks(self._daemon_id)
-        if self._ready is None:
+            await self._switch_daemon(invitation)
+            self._proxy.admit_ranks(self._daemon_id)
             try:
-                model = await self._zygote.call(join_config.configure, ModelInfo)
-                files = await self._zygote.call(GetModelDigest(), ModelDigest)
-                if not (await self._zygote.call(CheckAccess(str(self._runtime.stable_path)), AccessResult)).accessible:
-                    self._runtime.use_plain_path()
-                if not self._gpus:
-                    count = (self._config.ranks or 1) * model.tp_size
-                    gpus = await asyncio.to_thread(create_simulated_gpus, self._runtime.path, count, 1, 0)
-                    self._start_watchdog(gpus)
-                await self._configure_kv_pool(join_config.configure, model)
+                self._ready = self._ready or await self._configure(invitation.configure)
             except ElasticError as error:
-                self._send(m.AgentFailed(str(error)))
+                self.report(m.AgentFailed(str(error)))
                 return self._stop(error.exit_code, str(error))
-            self._ready = m.AgentReady(model, files.digest, self._gpus)
-        self._copies.report_all()
-        self._send(self._ready)
-        if self._watchdog_handler.gpus is not None:
-            self._send(self._watchdog_handler.gpus)
+            self._node.copies.report_all()
+            self.report(self._ready)
+            if (gpus := self._node.watchdog_handler.last_list) is not None:
+                self.report(gpus)
 
-    async def _configure_kv_pool(self, request: Configure, model: ModelInfo) -> None:
-        """Size the pool by this node's own memory. Raises ConfigError."""
+    async def _switch_daemon(self, invitation: m.JoinConfig) -> None:
+        """Keep the ranks and the model of the previous daemon only if the new one adopts them."""
+        if invitation.adopt and self._daemon_id != invitation.daemon_id:
+            self._daemon_id = invitation.daemon_id
+            if not self._node.ranks.pids:  # the new head may count from the start
+                await self._node.reset_counters()
+            log.info("joined", daemon_id=self._daemon_id, adopted_ranks=len(self._node.ranks.pids))
+        if self._daemon_id != invitation.daemon_id or self._configure_request != invitation.configure:
+            if self._configure_request is not None:
+                self._drain_deadline, self._state, self._ready = 0.0, None, None
+                previous, self._zygote = self._zygote, ZygoteProcess((), self._config.interface, self._runtime.scratch)
+                await self._node.replace_zygote(self._zygote.handle)
+                previous.kill()
+                self._kv_pool_dir.close()
+            self._daemon_id, self._configure_request = invitation.daemon_id, invitation.configure
+            log.info("joined", daemon_id=self._daemon_id)
+
+    async def _configure(self, request: Configure) -> m.AgentReady:
+        """Raises ElasticError."""
+        node = self._node
+        model, digest = await node.configure(request), await node.get_model_digest()
+        if node.gpus is None:
+            await node.simulate_gpus((self._config.ranks or 1) * model.tp_size)
+            node.start()
+        gpus = node.gpus or ()
         self._kv_pool_dir.wanted = request.kv_pool
-        self._kv_pool_dir.ensure()
-        ranks = min(request.max_ranks, len(self._gpus) * request.ranks_per_gpu // model.tp_size)
-        await self._kv_pool.configure(request, model, ranks)
+        await node.size_kv_pool(min(request.max_ranks, len(gpus) * request.ranks_per_gpu // model.tp_size))
+        return m.AgentReady(model, digest, gpus)
 
-    async def _fork_rank(self, request: ForkRank) -> None:
-        self._check_runtime_dir(None)
-        runtime = self._runtime
-        local_request = replace(
-            request,
-            control_socket=runtime.control_socket,
-            fence_word=str(runtime.fence_word),
-            scratch_dir=str(runtime.scratch),
-            heartbeat_dir=str(runtime.stable_path),
-            host_copies_dir=request.host_copies_dir and str(runtime.experts_dir),
-            input_address=runtime.zmq_addresses["input_address"],
-            output_address=runtime.zmq_addresses["output_address"],
-        )
-        identity = request.rank, request.incarnation
-        try:
-            await self._ranks.fork_rank(self._kv_pool.assign(local_request))
-        except ControlClosed:
-            return
-        except ElasticError as error:
-            self._kv_pool.on_rank_exit(identity)
-            return self._send(m.RankForkFailed(*identity, str(error)))
-        self._send(m.RankForked(m.RemoteRank(*identity, self._ranks.rank_pids.get(identity, ()))))
-
-    def _rank_bindings(self) -> RankBindings:
-        return {identity: (self._rank_gpus.get(identity, ()), pids) for identity, pids in self._ranks.rank_pids.items()}
-
-    def _on_rank_exit(self, identity: Identity, exit_reason: str | None) -> None:
-        self._rank_gpus.pop(identity, None)
-        self._kv_pool.on_rank_exit(identity)
-        self._send(m.RemoteRankExited(*identity, exit_reason))
-        try_unlink(page_path(Path(self._runtime.stable_path), identity[1]))
+    # Periodic checks
 
     def _kill_cut_off(self, pid: int) -> None:
         """Kill a rank whose requests or outputs may have been lost. A restart is better than a request that hangs."""
-        for (rank, incarnation), pids in self._ranks.rank_pids.items():
+        for (rank, incarnation), pids in self._node.ranks.pids.items():
             if pid in pids:
                 hint = "if this node stays joined, check the firewalls and the MTU on the path to the head node"
                 log.warning("rank_cut_off", rank=rank, incarnation=incarnation, hint=hint)
-                self._ranks.kill_rank((rank, incarnation), dump_stacks=False)
+                self._node.ranks.kill((rank, incarnation), dump_stacks=False)
 
     async def _heartbeat_loop(self) -> None:
         while not self._exit_code.done():
-            self._send(m.AgentHeartbeat(pages := self._read_heartbeat_pages()))
+            self.report(m.AgentHeartbeat(pages := export_pages(self._runtime.stable_path, self._node.ranks.pids)))
             # Check immediately if a page is missing, because the head node's watchdog detects no hang without it.
-            self._check_runtime_dir(None if len(pages) < len(self._ranks.rank_pids) else time.monotonic())
+            self._check_runtime_dir(None if len(pages) < len(self._node.ranks.pids) else time.monotonic())
             output.ensure_relay_running()
             if self._ready is not None:  # before that, other code waits for children of its own
-                reap_orphans({self._zygote_process.pid, self._watchdog.pid or 0})
+                reap_orphans({self._zygote.pid, self._node.watchdog.pid or 0})
             self._report_watchdog()
             self._check_link()
             self._check_head()
@@ -550,32 +439,34 @@ class Agent:
     def _check_runtime_dir(self, now: float | None) -> None:
         """Restore a deleted runtime directory. With `now` None, check even if the last check was recent."""
         runtime, before = self._runtime, self._runtime.error
-        runtime.extra_pinned = [str(page_path(Path(), incarnation)) for _, incarnation in self._rank_gpus]
+        runtime.extra_pinned = [str(page_path(Path(), incarnation)) for _, incarnation in self._node.rank_gpus]
         if runtime.check(now) or runtime.error != before:
             self._events.record("runtime_dir_lost", {"runtime_dir": str(runtime.path), "trouble": runtime.error})
         self._kv_pool_dir.ensure()
 
     def _report_watchdog(self) -> None:
-        status = m.NodeWatchdogStatus(self._watchdog.error, self._watchdog.state is WatchdogState.CRASH_LOOP)
+        watchdog = self._node.watchdog
+        status = m.NodeWatchdogStatus(watchdog.error, watchdog.state is WatchdogState.CRASH_LOOP)
         if status != self._reported_watchdog:
             self._reported_watchdog = status
-            self._send(status)
+            self.report(status)
 
     def _status_line(self) -> str:
         if self._joined and self._head.silent_s < SILENT_AFTER_S:
-            return f"joined the head node; local ranks: {len(self._ranks.rank_pids)}"
+            return f"joined the head node; local ranks: {len(self._node.ranks.pids)}"
         if self._has_join_config and not self._joined:
             return "joining the head node: comparing the model"
-        kept = f", keeping {count} ranks" if (count := len(self._ranks.rank_pids)) else ""
+        kept = f", keeping {count} ranks" if (count := len(self._node.ranks.pids)) else ""
         return f"waiting for the head node{kept}" + (f" ({self._logged_error})" if self._logged_error else "")
 
-    def _read_heartbeat_pages(self) -> dict[int, str]:
-        pages = {}
-        for (_, incarnation), (_, *tp_worker_pids) in self._ranks.rank_pids.items():
-            with contextlib.suppress(OSError):  # the rank has no page yet
-                page = export_page(self._runtime.stable_path, incarnation, tp_worker_pids)
-                pages[incarnation] = base64.b64encode(page).decode()
-        return pages
+
+def export_pages(runtime_dir: Path, ranks: Mapping[Identity, tuple[int, ...]]) -> dict[int, str]:
+    """Return the heartbeat pages of the ranks with these pids in base64, by incarnation."""
+    pages = {}
+    for (_, incarnation), (_, *tp_worker_pids) in ranks.items():
+        with contextlib.suppress(OSError):  # the rank has no page yet
+            pages[incarnation] = base64.b64encode(export_page(runtime_dir, incarnation, tp_worker_pids)).decode()
+    return pages
 
 
 def _migrate_watchdog_state(runtime_dir: Path) -> None:

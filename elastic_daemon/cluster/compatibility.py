@@ -10,7 +10,7 @@ from typing import Final
 
 from elastic_daemon import __version__
 from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES, installed_versions
-from elastic_daemon.wire.node_messages import FromAgent, OpenConnection, ToAgent
+from elastic_daemon.wire.agent_messages import FromAgent, OpenConnection, ToAgent
 from elastic_daemon.wire.rank_messages import FromRank, ToRank
 from elastic_daemon.wire.structure import fingerprint
 from watchdog.heartbeat import layout

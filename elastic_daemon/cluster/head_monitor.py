@@ -11,15 +11,13 @@ from typing import Final
 import structlog
 
 from elastic_daemon.cluster.rank_proxy import RankProxy
-from elastic_daemon.controller.nodes.head_failover import Follower
+from elastic_daemon.controller.nodes.head_failover import HEAD_CHECK_INTERVAL_S, Follower
 
 log = structlog.get_logger(__name__)
 
 SILENT_AFTER_S: Final = 2.0
 """A supervisor sends two heartbeats per second."""
 SEARCH_INTERVAL_S: Final = 0.25
-CHECK_INTERVAL_S: Final = 2.0
-"""How often to look for a newer term while an elected head responds: it may be unaware that it was deposed."""
 SLOW_SEARCH_AFTER_S: Final = 30.0
 SLOW_SEARCH_INTERVAL_S: Final = 1.0
 
@@ -51,7 +49,7 @@ class HeadMonitor:
     @property
     def _interval_s(self) -> float:
         if self._responds and not self._proxy.cut_off:
-            return CHECK_INTERVAL_S if self._follower.head and self._follower.head.lease else math.inf
+            return HEAD_CHECK_INTERVAL_S if self._follower.head and self._follower.head.lease else math.inf
         return SEARCH_INTERVAL_S if self.silent_s < SLOW_SEARCH_AFTER_S else SLOW_SEARCH_INTERVAL_S
 
     async def run(self) -> None:

@@ -32,8 +32,8 @@ from elastic_daemon.cluster.relay import (
 )
 from elastic_daemon.controller.nodes.head_failover import HeadInfo
 from elastic_daemon.node.runtime.directory import STORE_FILE
+from elastic_daemon.wire.agent_messages import CLIENT_MARKER, OPEN_ACK, OPEN_DECODER, Endpoint
 from elastic_daemon.wire.codec import encode
-from elastic_daemon.wire.node_messages import CLIENT_MARKER, OPEN_ACK, OPEN_DECODER, Endpoint
 
 Address = tuple[str, int]
 

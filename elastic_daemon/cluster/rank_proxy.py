@@ -22,13 +22,13 @@ from elastic_daemon.controller.nodes.head_failover import HeadInfo
 from elastic_daemon.node.loopback_peer import is_own_user
 from elastic_daemon.node.network import listen_on_loopback
 from elastic_daemon.node.runtime.directory import RuntimeDir
+from elastic_daemon.wire.agent_messages import CLIENT_MARKER, HEAD_DECODER, OPEN_ACK, Endpoint, OpenConnection
 from elastic_daemon.wire.codec import InvalidMessage, encode
 from elastic_daemon.wire.control_server import get_stream_credentials
-from elastic_daemon.wire.node_messages import CLIENT_MARKER, HEAD_DECODER, OPEN_ACK, Endpoint, OpenConnection
+from elastic_daemon.wire.tls import CONNECT_TIMEOUT_S
 
 DNS_TIMEOUT_S = 0.3  # before the cached addresses are used
 NEXT_ADDRESS_AFTER_S = 1.25  # allows for one SYN retransmission, which Linux sends after 1 s
-CONNECT_TIMEOUT_S: Final = 3.0  # for three round trips; a slower node would also respond to fences too late
 HANDSHAKE_TIMEOUT_MESSAGE: Final = (
     "connected, but the handshake timed out: check the latency, the MTU, and whether the head node is stalled"
 )

@@ -6,12 +6,11 @@ evicted in the months before a GPU fails. So missing pages are read periodically
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import mmap
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -26,9 +25,6 @@ from elastic_daemon.node.resources import require_memory
 from elastic_daemon.settings.early_flags import peek_flag
 
 log = structlog.get_logger(__name__)
-
-PREFETCH_INTERVAL_S = 600.0
-POLL_INTERVAL_S = 1.0
 
 _libc = ctypes.CDLL(None)  # unlike the mmap module, ctypes releases the GIL while the storage hangs
 _libc.mmap.restype = ctypes.c_ssize_t
@@ -101,25 +97,3 @@ class ResidentCheckpoint:
             self._is_resident = True
         finally:
             self._reading = False
-
-
-async def keep_resident(
-    directory: Path,
-    is_wanted: Callable[[], bool],
-    prefetch_remote: Callable[[], None],
-    interval_s: float = PREFETCH_INTERVAL_S,
-    vllm_flags: Sequence[str] = (),
-    has_ranks: bool = True,
-) -> None:
-    """Prefetch periodically until cancelled. `prefetch_remote` triggers one prefetch on the worker nodes.
-
-    This node caches nothing unless it `has_ranks`.
-    """
-    local = ResidentCheckpoint()
-    while True:
-        while not is_wanted():
-            await asyncio.sleep(min(POLL_INTERVAL_S, interval_s))
-        prefetch_remote()
-        if has_ranks:
-            await local.prefetch(directory, vllm_flags)
-        await asyncio.sleep(interval_s)

@@ -68,18 +68,15 @@ class LineStore(Protocol):
 class EventLog:
     """The latest events, numbered from 1. Readers can wait for more."""
 
-    def __init__(self) -> None:
-        self._store: LineStore | None = None
+    def __init__(self, store: LineStore | None = None) -> None:
+        """Load the events in `store`, and add all later ones to it."""
+        self._store = store
         self._events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self._updated = asyncio.Event()
         self.closed = False
-
-    def attach_store(self, store: LineStore) -> None:
-        """Load the stored events, and store all later ones. Call this before the first `record`."""
-        for line in store.lines():
+        for line in () if store is None else store.lines():
             fields = json.loads(line)
             self._events.append(Event(fields["id"], fields["event"], fields, line.decode()))
-        self._store = store
 
     @property
     def newest_id(self) -> int:

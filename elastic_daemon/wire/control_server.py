@@ -10,9 +10,9 @@ import struct
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, assert_never
 
 from elastic_daemon.errors import ControlClosed
+from elastic_daemon.wire.agent_messages import AgentHello, AgentReport, ToAgent
 from elastic_daemon.wire.codec import MAX_LINE_BYTES, Decoder, InvalidMessage, encode
 from elastic_daemon.wire.frontend_messages import FrontendHello, FrontendReport, ToFrontend
-from elastic_daemon.wire.node_messages import AgentHello, AgentReport, ToAgent
 from elastic_daemon.wire.rank_messages import Call, RankHello, RankReport, Reply, ToRank
 
 CALL_TIMEOUT_S = 60.0

@@ -71,8 +71,7 @@ class Call:
     chunk: int = 0
 
 
-RankAction = p.Quiesce | p.Fence | p.Regroup | p.Resume | p.Respread | p.StoreExperts | p.CheckIntegrity
-Instruction = RankAction | Call
+Instruction = p.RankAction | Call
 """The messages that a rank's main thread executes."""
 ToRank = Instruction | SetLogLevel | Rendezvous
 

@@ -34,9 +34,12 @@ FAILURES = {
 
 class OperatorPlane(Protocol):
     operations: OperationTracker
-    min_ranks: int
     max_ranks: int
-    automation: bool
+
+    @property
+    def min_ranks(self) -> int: ...
+    @property
+    def automation(self) -> bool: ...
 
     def health(self) -> HealthView: ...
     def set_automation(self, enabled: bool) -> None: ...

@@ -24,7 +24,6 @@ from elastic_daemon.cluster.agent import Agent, AgentConfig
 from elastic_daemon.cluster.client_proxy import ClientPorts
 from elastic_daemon.cluster.health_server import HealthServer
 from elastic_daemon.cluster.rank_proxy import HeadAddress, RankProxy, connect_to_head
-from elastic_daemon.cluster.tls import load_client_context
 from elastic_daemon.errors import NETWORK_DOWN_ERRNOS, ConfigError
 from elastic_daemon.head.master.upgrade import EXPORTED_ENV_VARS
 from elastic_daemon.head.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
@@ -37,6 +36,7 @@ from elastic_daemon.settings.environment import require_modelscope
 from elastic_daemon.settings.schema import DEFAULT_AGENT_DRAIN_TIMEOUT_S, FOREVER_S, MAX_RANKS, Settings, is_port
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.logs import configure_logging
+from elastic_daemon.wire.tls import load_client_context
 from watchdog.system.linux import has_controlling_terminal
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 from watchdog.system.stop_signals import STOP_SIGNALS, defer_stop_signal, take_deferred_stop_signal

@@ -12,8 +12,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from elastic_daemon.cluster.tls import KEYGEN_COMMAND, load_server_context
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.wire.tls import KEYGEN_COMMAND, load_server_context
 
 PEM = serialization.Encoding.PEM
 

@@ -22,6 +22,18 @@ BARRED_RETRY_S, MAX_BARRED_RETRY_S = 10.0, 300.0
 NODE_SEPARATOR = "@"
 """A GPU on a worker node is named UUID@NODE."""
 
+HEAD_NODE = ""
+"""The name of the node that runs the controller."""
+
+
+def gpu_name(uuid: str, node: str) -> str:
+    return f"{uuid}{NODE_SEPARATOR}{node}" if node else uuid
+
+
+def node_of(gpus: Iterable[str]) -> str:
+    """Return the node of a rank that runs on `gpus`. A rank without any runs on the head node."""
+    return gpu_node(next(iter(gpus), HEAD_NODE))
+
 
 def gpu_node(gpu: str) -> str:
     """Return the name of a GPU's node, which is empty for the head node."""
@@ -131,7 +143,7 @@ class GpuPool:
         return self._assignments.get(rank, ()) if self.is_known else ()
 
     def rank_node(self, rank: int) -> str:
-        return gpu_node(next(iter(self._assignments.get(rank, ())), ""))
+        return node_of(self._assignments.get(rank, ()))
 
     def nodes_by_rank(self, ranks: Iterable[int]) -> dict[int, str] | None:
         """Return each rank's node, or None if they are all on the same one."""

@@ -12,8 +12,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.capacity.gpu_pool import gpu_node
+from elastic_daemon.controller.capacity.gpu_pool import node_of
 from elastic_daemon.controller.integrity.doubted_steps import first_step, merge_spans
+
+HEAD_CHECK_INTERVAL_S = 2.0
+"""How often an agent looks for a newer term while an elected head responds: it may be unaware that it was deposed."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,7 @@ class ReplicatedState:
 
 
 @dataclass(frozen=True)
-class NodeReport:
+class RankOffer:
     """What an agent has of an earlier head: its last `state`, and the `ranks` that still run."""
 
     state: ReplicatedState
@@ -89,14 +92,14 @@ def make_portable(snapshot: p.ControllerSnapshot) -> p.ControllerSnapshot:
 
     The expert load goes too. It is large, and is measured again.
     """
-    ranks = (replace(rank, began=None, gpus=rank.gpus if _node_of(rank.gpus) else ()) for rank in snapshot.ranks)
-    places = {rank: gpus for rank, gpus in snapshot.places.items() if _node_of(gpus)}
+    ranks = (replace(rank, began=None, gpus=rank.gpus if node_of(rank.gpus) else ()) for rank in snapshot.ranks)
+    places = {rank: gpus for rank, gpus in snapshot.places.items() if node_of(gpus)}
     return replace(
         snapshot, ranks=tuple(ranks), places=places, gpus=None, stop_by=None, ended=None, closed=False, tokens=None
     )
 
 
-def plan_adoption(reports: Mapping[str, NodeReport]) -> Adoption | None:
+def plan_adoption(reports: Mapping[str, RankOffer]) -> Adoption | None:
     """Merge the agents' reports, by node name. Return None if no rank can be adopted.
 
     Their states can differ, because the old head may have died between two messages, or have gone on with some of the
@@ -120,7 +123,7 @@ def plan_adoption(reports: Mapping[str, NodeReport]) -> Adoption | None:
         (rank, node)
         for node, report in sorted(reports.items())
         for rank in report.state.controller.ranks
-        if (rank.rank, rank.incarnation) in report.ranks and _node_of(rank.gpus) == node and rank.rank in wanted
+        if (rank.rank, rank.incarnation) in report.ranks and node_of(rank.gpus) == node and rank.rank in wanted
     ]
     best = {rank.rank: (rank, node) for rank, node in sorted(running, key=lambda r: (r[0].ready, r[0].incarnation))}
     for number, (rank, _) in best.items():
@@ -141,7 +144,7 @@ def plan_adoption(reports: Mapping[str, NodeReport]) -> Adoption | None:
         absent={rank: reason for rank, reason in snapshot.absent.items() if rank not in saved},
         places={rank: gpus for rank, gpus in snapshot.places.items() if rank not in saved and taken.isdisjoint(gpus)},
     )
-    used_nodes = {_node_of(rank.gpus) for state in states for rank in state.controller.ranks}
+    used_nodes = {node_of(rank.gpus) for state in states for rank in state.controller.ranks}
     adoption = Adoption(
         replace(newest, generation=newest.generation + 1, revision=0, controller=merged),
         {(rank.rank, rank.incarnation): node for rank, node in best.values()},
@@ -157,7 +160,3 @@ def _merge_doubts(snapshots: Sequence[p.ControllerSnapshot], kept: Iterable[p.Ra
     omitted = [rank for snapshot in snapshots for rank in snapshot.ranks if rank.incarnation not in incarnations]
     spans = [(rank.checked_steps, first_step(epoch + 1)) for rank in omitted if rank.checked_steps is not None]
     return merge_spans((*spans, *(span for snapshot in snapshots for span in snapshot.doubted_steps)))
-
-
-def _node_of(gpus: tuple[str, ...]) -> str:
-    return gpu_node(next(iter(gpus), ""))

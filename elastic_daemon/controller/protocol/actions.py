@@ -268,17 +268,14 @@ class Exit:
     reason: str
 
 
+RankAction = Quiesce | Fence | Regroup | Resume | Respread | StoreExperts | CheckIntegrity
+"""These go to a rank unchanged."""
+
 Action = (
     SaveSnapshot
     | StartRank
     | KillRank
-    | Quiesce
-    | Fence
-    | Regroup
-    | Resume
-    | Respread
-    | StoreExperts
-    | CheckIntegrity
+    | RankAction
     | CheckFinished
     | PlanSpread
     | TransferKv

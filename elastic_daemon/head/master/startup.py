@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cluster.hub import NodeListener
 from elastic_daemon.cluster.ray.sidecar import make_ray_sidecar
-from elastic_daemon.cluster.tls import load_server_context
 from elastic_daemon.head.master.process import Master, SupervisorResources
 from elastic_daemon.head.master.shim_link import ShimLink
 from elastic_daemon.node.network import find_interface
 from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.settings.model_location import check_model_location
 from elastic_daemon.settings.schema import Device, Settings
+from elastic_daemon.wire.tls import load_server_context
 from watchdog.system.stop_signals import defer_stop_signal
 
 

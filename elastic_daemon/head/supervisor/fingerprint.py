@@ -6,9 +6,9 @@ from elastic_daemon.head.master.upgrade import HandoffState
 from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot, load_snapshot
 from elastic_daemon.node.runtime import shared_memory
 from elastic_daemon.settings.schema import Settings
+from elastic_daemon.wire.agent_messages import FromAgent, OpenConnection, ToAgent
 from elastic_daemon.wire.frontend_messages import FromFrontend, ToFrontend
 from elastic_daemon.wire.master_messages import FromMaster, FromSupervisor
-from elastic_daemon.wire.node_messages import FromAgent, OpenConnection, ToAgent
 from elastic_daemon.wire.rank_messages import FromRank, ToRank
 from elastic_daemon.wire.structure import fingerprint
 from elastic_daemon.wire.zygote_messages import FromZygote, ToZygote

@@ -45,24 +45,35 @@ MAX_REPORTED_EXITS = 4096
 
 
 class FrontendLink:
-    """Sends membership and settings to the front end that connected last, and handles its reports."""
+    """Sends membership and settings to the front end that connected last, and handles its reports.
 
-    def __init__(self, events: EventLog, metrics: Metrics, dispatch: Callable[[p.Event], None]) -> None:
+    `on_not_accepting` is called repeatedly once that front end has left the public port.
+    """
+
+    def __init__(
+        self,
+        settings: FrontendSettings,
+        events: EventLog,
+        metrics: Metrics,
+        recoveries: RecoveryHistory,
+        dispatch: Callable[[p.Event], None],
+        on_not_accepting: Callable[[], None],
+    ) -> None:
+        self.settings = settings
         self.published: p.MembershipSnapshot | None = None
-        self.recoveries = RecoveryHistory()
+        self.recoveries = recoveries
         self.in_flight = 0
         self.resuming = 0  # moved requests that have yet to produce a token
         self.in_flight_by_rank: dict[int, int] = {}
         self.refusal_reason: str | None = None  # why a new request would be refused, as last reported
         self.hang_detector = HangDetector()
-        self.on_not_accepting: Callable[[], None] = lambda: None  # called repeatedly once it has left the public port
+        self._on_not_accepting = on_not_accepting
         self._events = events
         self._metrics = metrics
         self._dispatch = dispatch
         self._non_finite = NonFiniteLog(events, metrics.integrity)
         self._affected = affected_responses.AffectedResponses(events)
         self._refused_total: int | None = None  # None until the current front end's first report
-        self._settings: FrontendSettings | None = None
         self._unacked_settings = 0
         self._apply_callbacks: list[tuple[Callable[[], None], asyncio.TimerHandle]] = []
         self._peer: FrontendPeer | None = None
@@ -74,13 +85,17 @@ class FrontendLink:
         self._refused_total = None
         self.refusal_reason = None
         self._unacked_settings = 0
-        self._send_settings()  # they may have changed since the fork
+        self._send_settings()  # they may have changed since the fork, or since the previous supervisor sent them
         self._send_membership()
 
     def apply_settings(self, settings: FrontendSettings) -> None:
         """Send reloaded settings to the current front end and to any later one."""
-        self._settings = settings
+        self.settings = settings
         self._send_settings()
+
+    def are_moves_pending(self) -> bool:
+        """Return whether requests may still need the KV blocks of a rank that has left."""
+        return self.published is None or not self.published.serving or bool(self.published.draining or self.resuming)
 
     def call_when_applied(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the front end has acknowledged its settings, exited or timed out."""
@@ -184,7 +199,7 @@ class FrontendLink:
         self._refused_total = stats.refused
         self.refusal_reason = stats.refusal_reason
         if not stats.accepting:
-            self.on_not_accepting()
+            self._on_not_accepting()
         for gap in stats.token_gaps:
             self._metrics.client_gap.observe(gap)
         self._metrics.kv_pool_protected.set(math.nan if stats.protected_share is None else stats.protected_share)
@@ -203,8 +218,8 @@ class FrontendLink:
             self._events.record("requests_lost", {"count": requests, "reason": reason})
 
     def _send_settings(self) -> None:
-        if self._settings is not None and self._peer is not None:
-            self._peer.send(self._settings)
+        if self._peer is not None:
+            self._peer.send(self.settings)
             self._unacked_settings += 1
 
     def _send_membership(self) -> None:

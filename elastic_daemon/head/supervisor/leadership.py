@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
+import socket
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,12 +16,19 @@ from elastic_daemon.cluster.hub import write_head_file
 from elastic_daemon.cluster.kubernetes.decisions import describe_model
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.nodes.admission import JoinRequirements
 from elastic_daemon.controller.nodes.head_failover import Adoption, HeadInfo, ReplicatedState, make_portable
-from elastic_daemon.head.supervisor.nodes import JoinRequirements, WorkerNodes, digest_config, get_daemon_id
-from elastic_daemon.settings.schema import AutoscaleMode, Settings
+from elastic_daemon.controller.nodes.roster import Roster
+from elastic_daemon.head.supervisor.agent_links import AgentLinks
+from elastic_daemon.head.supervisor.control_loop import ControlLoop
+from elastic_daemon.head.supervisor.start_policy import make_configure_request
+from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings
 from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.wire.agent_messages import JoinConfig
+from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.rank_messages import Rendezvous
-from elastic_daemon.wire.zygote_messages import Configure
+from elastic_daemon.wire.zygote_messages import Configure, ModelInfo
+from watchdog.heartbeat.process_state import process_start_time
 
 if TYPE_CHECKING:
     from elastic_daemon.cluster.kubernetes.election import LeaderElection
@@ -37,25 +47,27 @@ class Head:
     def __init__(
         self,
         settings: Settings,
-        nodes: WorkerNodes,
+        loop: ControlLoop,
+        roster: Roster,
+        agents: AgentLinks,
+        are_moves_pending: Callable[[], bool],
         events: EventLog,
-        on_deposed: Callable[[str], None],
-        on_error: Callable[[str], None],
     ) -> None:
-        self._settings, self._nodes, self._events = settings, nodes, events
-        self._on_deposed = on_deposed
+        self._settings, self._loop, self._roster, self._agents, self._events = settings, loop, roster, agents, events
+        self._are_moves_pending = are_moves_pending
         self.saved_state: HeadSnapshot | None = None  # set once this head leads
+        self.elected_at: float | None = None
         self._election: LeaderElection | None = None
         self._unready_reason: str | None = "the head node is starting"
         self._config_digest = self._commit = ""
-        self._jobs = BackgroundTasks(on_error)
+        self._jobs = BackgroundTasks(loop.abort)
 
     async def start(self, saved_state: HeadSnapshot | None) -> None:
         """Begin to respond to probes and agents. Raises ConfigError or StartError."""
         settings, self.saved_state = self._settings, saved_state
         if saved_state is not None:
             self._unready_reason = None
-        self._jobs.spawn(self._nodes.send_heartbeats())
+        self._jobs.spawn(self._agents.send_heartbeats(self._get_node_unready_reason, self._are_moves_pending))
         if settings.health_port is not None:
             self._jobs.spawn(HealthServer(settings.health_port, lambda: self._unready_reason).serve())
         if saved_state is None and (settings.leader_lease or settings.evict_workers):
@@ -65,6 +77,10 @@ class Head:
         if saved_state is not None and settings.leader_lease is not None:
             self._campaign(settings.leader_lease, (saved_state.info.lease, saved_state.info.term))
 
+    def _get_node_unready_reason(self, node: str) -> str | None:
+        controller = self._loop.controller
+        return "the head node is starting" if controller is None else controller.node_unready_reason(node)
+
     async def find_served_commit(self, configure: Configure) -> str:
         """Return the leader's Hugging Face commit, or "". A standby that starts with it can take over at once."""
         if self._settings.leader_lease is None:
@@ -73,29 +89,31 @@ class Head:
 
         return await read_served_commit(self._settings.leader_lease, digest_config(configure))
 
-    async def lead(self, requirements: JoinRequirements, scratch: Path, store: Rendezvous) -> None:
+    async def lead(self, model: ModelInfo, model_digest: str, scratch: Path, store: Rendezvous) -> None:
         """Wait to be elected, if there is an election, and then let worker nodes join."""
-        self._unready_reason, self._config_digest = None, requirements.config_digest
-        self._commit = requirements.commit
+        requirements, invitation = make_join_terms(self._settings, model, model_digest)
+        self._unready_reason, self._config_digest, self._commit = None, requirements.config_digest, model.commit
         is_new = self.saved_state is None
         if self.saved_state is None:
-            lease = self._settings.leader_lease
-            term = () if lease is None else await self._campaign(lease, None).wait_until_leader()
-            self.saved_state = HeadSnapshot(HeadInfo(requirements.daemon_id, *term), requirements.daemon_id, 0)
+            info = HeadInfo(requirements.daemon_id)
+            if (lease := self._settings.leader_lease) is not None:
+                info = HeadInfo(info.id, *await self._campaign(lease, None).wait_until_leader())
+                self.elected_at = time.monotonic()
+            self.saved_state = HeadSnapshot(info, info.id, 0)
         write_head_file(scratch, (store.host, store.port), self.saved_state.info)
-        self._nodes.accept_joins(requirements, may_adopt=is_new)
+        self._agents.accept_joins(requirements, invitation, may_adopt=is_new)
         if self._settings.autoscale is AutoscaleMode.ON and (workers := self._settings.evict_workers):
             from elastic_daemon.cluster.kubernetes.deletion_cost import maintain_deletion_costs
 
-            self._jobs.spawn(maintain_deletion_costs(workers, lambda: tuple(self._nodes.rank_nodes.values())))
+            self._jobs.spawn(maintain_deletion_costs(workers, lambda: tuple(self._roster.worker_ranks.values())))
 
-    def change_commit(self, requirements: JoinRequirements) -> None:
-        self._commit = requirements.commit
-        self._nodes.change_commit(requirements)
+    def change_commit(self, model: ModelInfo, model_digest: str) -> None:
+        self._commit = model.commit
+        self._agents.change_commit(*make_join_terms(self._settings, model, model_digest))
 
     async def adopt_ranks(self, min_ranks: int) -> Adoption | None:
         assert self.saved_state is not None
-        if (adoption := await self._nodes.adopt_ranks(min_ranks)) is not None:
+        if (adoption := await self._agents.adopt_ranks(min_ranks, self._settings.start_timeout)) is not None:
             self.saved_state = HeadSnapshot(self.saved_state.info, adoption.state.lineage, adoption.state.generation)
             ranks = sorted(rank for rank, _ in adoption.ranks)
             self._events.record("ranks_adopted", {"ranks": ranks, "hosts": sorted(set(adoption.ranks.values()))})
@@ -105,7 +123,7 @@ class Head:
         if (head := self.saved_state) is not None:
             version = head.lineage, head.generation, time.monotonic_ns()  # it keeps rising in the next supervisor
             state = make_portable(snapshot), dict(barred), self._commit
-            self._nodes.replicate(ReplicatedState(self._config_digest, *version, *state))
+            self._agents.replicate(ReplicatedState(self._config_digest, *version, *state))
             if self._election is not None:
                 self._election.model = describe_model(self._config_digest, self._commit)
 
@@ -130,9 +148,37 @@ class Head:
         from elastic_daemon.cluster.kubernetes.election import LeaderElection
 
         async def report_deposed() -> None:
-            self._on_deposed(await election.wait_until_deposed())
+            self._loop.finish(p.Exit(1, await election.wait_until_deposed()))
 
         election = self._election = LeaderElection(lease, get_daemon_id(), self._events, resume)
         self._jobs.spawn(election.run())
         self._jobs.spawn(report_deposed())
         return election
+
+
+def make_join_terms(settings: Settings, model: ModelInfo, model_digest: str) -> tuple[JoinRequirements, JoinConfig]:
+    """Return what a worker node must match, and the message from which it configures the model."""
+    configure = replace(make_configure_request(settings), commit=model.commit)  # the model's branch may move
+    requirements = JoinRequirements(
+        get_daemon_id(),
+        digest_config(configure, "" if model.commit else model_digest),
+        model,
+        model_digest,
+        ranks_per_gpu=settings.ranks_per_gpu if settings.device is Device.CUDA else 1,  # agents simulate one per rank
+        max_ranks_per_node=settings.losses_at_min_ranks // settings.survive_hosts if settings.survive_hosts else None,
+    )
+    return requirements, JoinConfig(requirements.daemon_id, configure, head_timeout_s=settings.head_timeout)
+
+
+def digest_config(configure: Configure, files_digest: str = "") -> str:
+    """Without `files_digest`, this is the `config_digest` of a Hugging Face model, which the arguments name."""
+    configure = replace(configure, stall_timeout_s=0.0, commit="")
+    return hashlib.sha256(encode(configure) + files_digest.encode()).hexdigest()[:16]
+
+
+def get_daemon_id() -> str:
+    """Return an id that is the same for all successive supervisors of one daemon, and for no other on any machine."""
+    master_pid = os.getppid()
+    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text()
+    master = f"{boot_id} {socket.gethostname()} {master_pid} {process_start_time(master_pid)}"
+    return hashlib.sha256(master.encode()).hexdigest()[:16]

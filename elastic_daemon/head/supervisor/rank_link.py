@@ -7,35 +7,30 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.nodes.fence_barrier import FenceBarrier
 from elastic_daemon.head.supervisor.frontend_link import FrontendLink
-from elastic_daemon.head.supervisor.nodes import WorkerNodes
+from elastic_daemon.head.supervisor.node_links import NodeLinks
 from elastic_daemon.node.processes.exit_status import PROBE_TIMEOUT_REASON
-from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.control_server import RankPeer
-from elastic_daemon.wire.rank_messages import EngineHandshake, RankAction, RankReport, Rendezvous, SetLogLevel
+from elastic_daemon.wire.rank_messages import EngineHandshake, RankReport, Rendezvous, SetLogLevel
 
 
 class RankLinks:
-    """Routes actions to ranks and their reports to the controller.
-
-    `fence` and `watch_lifeline` must be set before the first rank is forked.
-    """
-
-    fence: FenceWord
-    watch_lifeline: Callable[[p.Identity, str], None]
+    """Routes actions to ranks, through the fence barrier, and their reports to the controller."""
 
     def __init__(
         self,
         frontend: FrontendLink,
-        nodes: WorkerNodes,
+        nodes: NodeLinks,
+        barrier: FenceBarrier[p.RankAction],
         metrics: Metrics,
         dispatch: Callable[[p.Event], None],
         log_level: str,
     ):
         self._frontend = frontend
         self._nodes = nodes
-        nodes.on_actions_released = self._send_all
+        self._barrier = barrier
         self._metrics = metrics
         self._dispatch = dispatch
         self._log_level = log_level
@@ -50,22 +45,19 @@ class RankLinks:
         if self._rendezvous is not None:
             self._send_rendezvous(peer, self._rendezvous)
         if peer.lifeline is not None:
-            self.watch_lifeline(identity, peer.lifeline)
+            self._nodes.watch_lifeline(identity, peer.lifeline)
         if (fence := self._pending_fences.pop(peer.rank, None)) is not None:
             peer.send(fence)
 
     def set_rendezvous(self, rendezvous: Rendezvous) -> None:
-        """Send the store's address to all ranks. After a failover, call this again once worker nodes are back."""
+        """Send the store's address to all ranks. After a failover, first wait for the worker nodes."""
         self._rendezvous = rendezvous
         for peer in self._peers.values():
             self._send_rendezvous(peer, rendezvous)
 
     def _send_rendezvous(self, peer: RankPeer, rendezvous: Rendezvous) -> None:
-        identity = peer.rank, peer.incarnation
-        if identity in self._nodes.expected_ranks:
-            return  # its agent has not yet reported the store's address on that node
-        address = self._nodes.get_store_address(identity)
-        peer.send(rendezvous if address is None else Rendezvous(*address, rendezvous.prefix))
+        if (address := self._nodes.get_rendezvous((peer.rank, peer.incarnation), rendezvous)) is not None:
+            peer.send(address)
 
     def on_message(self, peer: RankPeer, message: RankReport) -> None:
         if isinstance(message, EngineHandshake):
@@ -78,15 +70,15 @@ class RankLinks:
     def remove_rank(self, identity: p.Identity) -> None:
         self._peers.pop(identity, None)
 
-    def send(self, action: RankAction) -> None:
-        """Send an action to the rank's newest incarnation. For a disconnected rank, keep only the last fence."""
-        if isinstance(action, p.Fence) and action.epoch > self.fence.epoch:
-            self.fence.fence(action.epoch)  # the first fence of an epoch applies to all ranks
-            self._nodes.fence_epoch(action.epoch)
-        self._send_all(self._nodes.submit_action(action))
+    def send(self, action: p.RankAction) -> None:
+        if isinstance(action, p.Fence) and action.epoch > self._barrier.epoch:
+            self._nodes.fence(action.epoch)  # the first fence of an epoch applies to all ranks
+        self._barrier.submit(action)
+        self.flush()
 
-    def _send_all(self, actions: Iterable[RankAction]) -> None:
-        for action in actions:
+    def flush(self) -> None:
+        """Send what the barrier releases to each rank's newest incarnation. Keep the last fence of an absent one."""
+        for action in self._barrier.release():
             newest = max((identity for identity in self._peers if identity[0] == action.rank), default=None)
             if newest is not None:
                 self._peers[newest].send(action)

@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 
 from elastic_daemon.controller.placement import minimum_ranks
 from elastic_daemon.controller.policy import AutoscaleConfig, Policy
-from elastic_daemon.node.processes.launcher import ZygoteClient, warn_if_no_home
+from elastic_daemon.node.node import Node
+from elastic_daemon.node.processes.launcher import warn_if_no_home
 from elastic_daemon.node.resources import warn_if_oom_kills_cgroup
 from elastic_daemon.node.runtime.state_files import choose_start_target, load_target
 from elastic_daemon.settings.schema import AutoscaleMode, Device, RespreadMode, RestoreMode, Settings
@@ -44,7 +45,7 @@ def make_configure_request(settings: Settings) -> Configure:
     )
 
 
-async def configure_model(zygote: ZygoteClient, settings: Settings, events: EventLog, commit: str) -> StartupConfig:
+async def configure_model(node: Node, settings: Settings, events: EventLog, commit: str) -> StartupConfig:
     """Have vLLM validate the flags and the model, and choose the initial number of ranks. Raise ElasticError.
 
     `commit` pins a Hugging Face model, unless it is empty.
@@ -52,7 +53,7 @@ async def configure_model(zygote: ZygoteClient, settings: Settings, events: Even
     warn_if_oom_kills_cgroup()
     warn_if_no_home()
     started = time.monotonic()
-    model_info = await zygote.call(replace(make_configure_request(settings), commit=commit), ModelInfo)
+    model_info = await node.configure(replace(make_configure_request(settings), commit=commit))
     settings.check_autoscale_slots(model_info.experts, model_info.slots)
     fields = {
         "model": model_info.model,

@@ -4,209 +4,216 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-
-import structlog
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
 
 from elastic_daemon.cluster.head_monitor import SLOW_SEARCH_INTERVAL_S
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, GpuPool
+from elastic_daemon.controller.controller import Controller
+from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.nodes.head_failover import Adoption
-from elastic_daemon.errors import ConfigError, StartError
-from elastic_daemon.head.supervisor.child_launcher import ChildLauncher
-from elastic_daemon.head.supervisor.kv_pool_link import KvPoolLink
-from elastic_daemon.head.supervisor.leadership import Head
-from elastic_daemon.head.supervisor.master_link import MasterLink
-from elastic_daemon.head.supervisor.nodes import JoinRequirements, WorkerNodes, get_daemon_id
-from elastic_daemon.head.supervisor.rank_link import RankLinks
+from elastic_daemon.head.supervisor import head_node
+from elastic_daemon.head.supervisor.links import Links
+from elastic_daemon.head.supervisor.persistence import Persistence
 from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
 from elastic_daemon.head.supervisor.start_policy import (
     StartupConfig,
     configure_model,
     make_configure_request,
     make_startup_config,
+    update_policy,
 )
-from elastic_daemon.head.supervisor.systemd import SystemdReporter
-from elastic_daemon.head.supervisor.takeover import RECONNECT_TIMEOUT_S, PendingEvents, SupervisorSnapshot
-from elastic_daemon.node.processes.children import ChildProcesses
-from elastic_daemon.node.processes.launcher import ZygoteClient
-from elastic_daemon.node.runtime.directory import RuntimePaths
-from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV
-from elastic_daemon.node.watchdog.link import WatchdogLink
-from elastic_daemon.settings.schema import Device, Settings
-from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot
 from elastic_daemon.wire.master_messages import UsePlainPath
 from elastic_daemon.wire.rank_messages import Rendezvous
-from elastic_daemon.wire.zygote_messages import (
-    AccessResult,
-    CheckAccess,
-    ChildInfo,
-    GetModelDigest,
-    ModelDigest,
-    ModelInfo,
-)
-
-log = structlog.get_logger(__name__)
+from elastic_daemon.wire.zygote_messages import ChildInfo
 
 
-@dataclass(kw_only=True)
+@dataclass(frozen=True)
+class Prepared:
+    """The result of `Startup.prepare`."""
+
+    store: Rendezvous
+    config: StartupConfig
+    children: tuple[ChildInfo, ...] = ()  # of the previous supervisor
+    adoption: Adoption | None = None  # the ranks of an earlier head
+
+
+@dataclass(frozen=True)
 class Startup:
-    """Call `prepare` first, and then one of the `adopt_` methods if there are running ranks to take over."""
+    """Call `prepare`, which a stop may interrupt, and then `create_controller`."""
 
-    get_settings: Callable[[], Settings]  # a reload can happen during startup
-    events: EventLog
-    pending_events: PendingEvents
-    runtime: RuntimePaths
-    master: MasterLink
-    systemd: SystemdReporter
-    zygote: ZygoteClient
-    processes: ChildProcesses
-    launcher: ChildLauncher
-    ranks: RankLinks
-    nodes: WorkerNodes
-    head: Head
-    watchdog: WatchdogLink
-    kv_pool: KvPoolLink
-    report_progress: Callable[[str], None]
+    links: Links
+    persistence: Persistence
+    predecessor: SupervisorSnapshot | None
     open_public_port: Callable[[], None]
-    adoption: Adoption | None = field(default=None, init=False)  # the ranks of an earlier head
-    elected_at: float | None = field(default=None, init=False)  # None without an election
-    _inherited_children: tuple[ChildInfo, ...] = field(default=(), init=False)
 
-    async def prepare(self, predecessor: SupervisorSnapshot | None) -> tuple[RendezvousStore, StartupConfig]:
+    async def prepare(self) -> Prepared:
         """Configure the model, find the GPUs and wait for the worker nodes. Raise ElasticError."""
-        if self.get_settings().hosts_listen is not None:
-            await self.head.start(None if predecessor is None else predecessor.head)
-        configuring = self._configure() if predecessor is None else self._restore_config(predecessor)
-        store, config, _ = await asyncio.gather(
-            run_in_daemon_thread(RendezvousStore), configuring, self.watchdog.discover_gpus()
-        )
-        await self.watchdog.simulate_gpus(config.model_info.tp_size)
-        if predecessor is None:
-            await self.master.check_runtime_dir()  # which also restores the link to the pool
-            await self.kv_pool.configure(config.model_info, self.watchdog.uuids)
-        if self.get_settings().hosts_listen is not None:
-            config = await self._accept_nodes(store.address, config, predecessor)
-        return store, config
+        if self.links.get_settings().hosts_listen is not None:
+            await self.links.head.start(None if self.predecessor is None else self.predecessor.head)
+        return await (self._prepare_first() if self.predecessor is None else self._prepare_takeover(self.predecessor))
 
-    async def _configure(self) -> StartupConfig:
-        commit = await self.head.find_served_commit(make_configure_request(self.get_settings()))
-        config = await configure_model(self.zygote, self.get_settings(), self.events, commit)
-        if not (await self.zygote.call(CheckAccess(str(self.runtime.stable_path)), AccessResult)).accessible:
-            self.runtime.use_plain_path()
-            self.master.send(UsePlainPath())
+    async def create_controller(self, prepared: Prepared) -> tuple[Controller, tuple[p.Action, ...]]:
+        """Wait for the running ranks, if there are any, and return the controller with its first actions."""
+        if self.predecessor is not None:
+            snapshot = self.predecessor.controller
+            alive = await self._adopt_from_supervisor(snapshot, prepared)
+        elif prepared.adoption is not None:
+            snapshot = prepared.adoption.state.controller
+            alive = await self._adopt_from_head(snapshot, prepared)
+            self.persistence.inherit_barred(prepared.adoption.state.barred)
+        else:
+            self.links.ranks.set_rendezvous(prepared.store)
+            controller = self._make_controller(prepared.config)
+            return controller, controller.start(time.monotonic())
+        links, controller = self.links, self._make_controller(prepared.config)
+        frontend = FrontendState.DOWN
+        if links.frontend_process.is_running:
+            frontend = FrontendState.READY if links.loop.pending.frontend_is_ready else FrontendState.STARTING
+        if frontend is not FrontendState.READY:
+            self.open_public_port()
+        copies, dir_error = links.runtime.list_expert_copies(), links.runtime.error  # the master reports only changes
+        return controller, controller.restore(time.monotonic(), snapshot, alive, frontend, copies, dir_error)
+
+    def _make_controller(self, config: StartupConfig) -> Controller:
+        links, settings, model = self.links, self.links.get_settings(), config.model_info
+        local_gpus, pool_bytes = links.head_node.gpus, links.head_node.kv_pool.rank_bytes
+        links.metrics.kv_pool_bytes.set(pool_bytes)
+        # Worker nodes size their own pools, whatever the head node's size is.
+        workers_have_pool = settings.hosts_listen and not (settings.kv_pool_off_reason or model.kv_pool_refusal)
+        policy = update_policy(config.policy, settings)  # a reload may have happened during startup
+        gpus = GpuPool(
+            None if local_gpus is None else (*local_gpus, *links.roster.worker_gpus),
+            settings.ranks_per_gpu,
+            settings.gpu_probation,
+            self.persistence.barred,
+            model.tp_size,
+            model.valid_tp_sizes,
+        )
+        policy = replace(policy, kv_pool=bool(pool_bytes or workers_have_pool))
+        return Controller(policy, time.monotonic(), gpus, time.time() - time.monotonic())
+
+    # The first supervisor
+
+    async def _prepare_first(self) -> Prepared:
+        links, node = self.links, self.links.head_node
+        store, config, *_ = await asyncio.gather(
+            _start_store(),
+            self._configure_served_commit(),
+            self.persistence.load_barred(),
+            head_node.list_gpus(node, links.get_settings(), links.events),
+        )
+        await head_node.simulate_gpus(node, links.get_settings(), config.model_info.tp_size)
+        await head_node.size_kv_pool(node, links.get_settings(), config.model_info)
+        if links.get_settings().hosts_listen is None:
+            return Prepared(store, config)
+        await self._wait_for_workers(store, config)
+        if (commit := links.agents.offered_commit) and commit != config.model_info.commit:
+            config = await self._change_commit(commit, config.model_info.commit)
+        return Prepared(store, config, adoption=await links.head.adopt_ranks(config.min_ranks))
+
+    async def _configure_served_commit(self) -> StartupConfig:
+        links = self.links
+        commit = await links.head.find_served_commit(make_configure_request(links.get_settings()))
+        path = links.runtime.stable_path
+        config = await configure_model(links.head_node, links.get_settings(), links.events, commit)
+        if links.runtime.stable_path != path:
+            links.master.send(UsePlainPath())
         return config
 
-    async def _restore_config(self, predecessor: SupervisorSnapshot) -> StartupConfig:
-        listing = await self.zygote.list_children(self.get_settings().start_timeout)
-        assert listing.model_info is not None, "a snapshot exists only after the model is configured"
-        self._inherited_children = listing.children
-        return make_startup_config(listing.model_info, self.get_settings(), len(predecessor.controller.wanted))
-
-    async def _accept_nodes(
-        self, store: Rendezvous, config: StartupConfig, predecessor: SupervisorSnapshot | None
-    ) -> StartupConfig:
-        """Let worker nodes join. On the first start, wait until they offer an earlier head's ranks, or can run the
-        ranks that do not fit locally. Return `config`, or that of the commit which those ranks serve."""
-        settings, model_info = self.get_settings(), config.model_info
-        requirements = await self._make_requirements(model_info)
-        if settings.device is Device.CUDA:
-            self.nodes.ranks_per_gpu = settings.ranks_per_gpu
-        if predecessor is not None:
-            await self.head.lead(requirements, self.runtime.scratch, store)
-            return config
-        missing = settings.data_parallel_size - self._local_rank_capacity(model_info.tp_size)
-        self.nodes.add_remote_gpus(p.GpusSeen(tuple(p.GpuSeen(gpu, True) for gpu in self.watchdog.uuids or ())))
+    async def _wait_for_workers(self, store: Rendezvous, config: StartupConfig) -> None:
+        """Lead, and wait until worker nodes offer an earlier head's ranks, or can run those that do not fit here."""
+        links, settings, model = self.links, self.links.get_settings(), config.model_info
+        gpus, digest = links.head_node.gpus, await links.head_node.get_model_digest()
+        missing = settings.data_parallel_size - head_node.count_local_ranks(settings, gpus, model.tp_size)
+        links.roster.on_gpus(HEAD_NODE, (p.GpuSeen(gpu, True) for gpu in gpus or ()))
         if settings.leader_lease is not None:
             await self._stand_by()
-        await self.head.lead(requirements, self.runtime.scratch, store)
-        if settings.leader_lease is not None:
-            self.elected_at = time.monotonic()
-        if missing > 0:
-            self.report_progress(f"waiting for worker nodes: {missing} ranks do not fit on the head node")
-            self.events.record("waiting_for_hosts", {"ranks": missing, "hosts_listen": settings.hosts_listen})
-            # Clients in a new leader's backlog get a response if no running ranks turn up.
-            timer = asyncio.get_running_loop().call_later(settings.hold_timeout, self.open_public_port)
-            await self.nodes.wait_for_capacity(missing, settings.start_timeout)
-            timer.cancel()
-        else:  # only to let agents offer their ranks
-            await self.nodes.wait_for_capacity(settings.effective_max_ranks, SLOW_SEARCH_INTERVAL_S * 1.5)
-        if (commit := self.nodes.offered_commit) and commit != model_info.commit:
-            config = await self._change_commit(commit, model_info.commit)
-        self.adoption = await self.head.adopt_ranks(config.min_ranks)
-        return config
-
-    async def _make_requirements(self, model_info: ModelInfo) -> JoinRequirements:
-        settings = self.get_settings()
-        digest = (await self.zygote.call(GetModelDigest(), ModelDigest)).digest
-        configure = replace(make_configure_request(settings), commit=model_info.commit)  # the model's branch may move
-        return JoinRequirements(get_daemon_id(), configure, model_info, digest, settings.head_timeout)
-
-    async def _change_commit(self, commit: str, resolved: str) -> StartupConfig:
-        """Configure the model again, as running ranks have it. An error ends this head, and leaves them running."""
-        self.report_progress(f"configuring commit {commit}, which the running ranks serve")
-        self.events.record("commit_kept", {"commit": commit, "resolved": resolved})
-        config = await configure_model(self.zygote, self.get_settings(), self.events, commit)
-        await self.kv_pool.configure(config.model_info, self.watchdog.uuids)
-        if self.processes.has_frontend:  # a standby's, with the other commit's tokenizer and configuration
-            await self.processes.discard_frontend()
-            self.pending_events.forget_frontend()
-            await self.launcher.start_frontend()
-            await self.pending_events.wait_for_frontend()
-        self.head.change_commit(await self._make_requirements(config.model_info))
-        return config
+        await links.head.lead(model, digest, links.runtime.scratch, store)
+        if missing <= 0:  # wait only to let agents offer their ranks
+            return await links.agents.wait_for_capacity(settings.effective_max_ranks, SLOW_SEARCH_INTERVAL_S * 1.5)
+        links.systemd.report_progress(f"waiting for worker nodes: {missing} ranks do not fit on the head node")
+        links.events.record("waiting_for_hosts", {"ranks": missing, "hosts_listen": settings.hosts_listen})
+        # Clients in a new leader's backlog get a response if no running ranks turn up.
+        timer = asyncio.get_running_loop().call_later(settings.hold_timeout, self.open_public_port)
+        await links.agents.wait_for_capacity(missing, settings.start_timeout)
+        timer.cancel()
 
     async def _stand_by(self) -> None:
         """Start the front end before the election, so that a failover does not wait for it."""
-        self.report_progress("starting the front end")
-        await self.launcher.start_frontend()
-        await self.pending_events.wait_for_frontend()
-        self.report_progress("standing by for the Lease")
-        self.events.record("standing_by", {"lease": self.get_settings().leader_lease})
+        links = self.links
+        links.systemd.report_progress("starting the front end")
+        await links.start_frontend()
+        await links.loop.pending.wait_for_frontend()
+        links.systemd.report_progress("standing by for the Lease")
+        links.events.record("standing_by", {"lease": links.get_settings().leader_lease})
 
-    def _local_rank_capacity(self, tp_size: int) -> int:
-        """Return the number of ranks that fit on the head node. Raise StartError or ConfigError."""
-        settings, uuids = self.get_settings(), self.watchdog.uuids
-        if settings.local_ranks == 0:
-            return 0
-        if settings.device is Device.CPU:
-            return settings.local_ranks or settings.data_parallel_size
-        if uuids is None:
-            raise StartError("--hosts-listen needs the list of this node's GPUs, but the driver did not provide it")
-        capacity = len(uuids) * settings.ranks_per_gpu // tp_size
-        ranks = settings.local_ranks or capacity
-        mismatch = f"--local-ranks is {ranks}, but this node has GPUs for {capacity} ranks"
-        if ranks < capacity:
-            raise ConfigError(f"{mismatch}. List fewer GPUs in {VISIBLE_DEVICES_ENV}, or omit the flag.")
-        if ranks > capacity:  # a failed GPU must not prevent startup
-            log.warning("gpus_missing", reason=f"{mismatch}; continuing with those")
-        return capacity
+    async def _change_commit(self, commit: str, resolved: str) -> StartupConfig:
+        """Configure the model again, as running ranks have it. An error ends this head, and leaves them running."""
+        links, node = self.links, self.links.head_node
+        links.systemd.report_progress(f"configuring commit {commit}, which the running ranks serve")
+        links.events.record("commit_kept", {"commit": commit, "resolved": resolved})
+        config = await configure_model(node, links.get_settings(), links.events, commit)
+        await head_node.size_kv_pool(node, links.get_settings(), config.model_info)
+        if links.frontend_process.is_running:  # a standby's, with the other commit's tokenizer and configuration
+            await links.frontend_process.discard()
+            links.loop.pending.forget_frontend()
+            await links.start_frontend()
+            await links.loop.pending.wait_for_frontend()
+        links.head.change_commit(config.model_info, await node.get_model_digest())
+        return config
 
-    async def adopt_from_head(self, snapshot: p.ControllerSnapshot, store: Rendezvous) -> frozenset[p.Identity]:
+    async def _adopt_from_head(self, snapshot: p.ControllerSnapshot, prepared: Prepared) -> frozenset[p.Identity]:
         """Wait for the ranks of an earlier head to reconnect, and return those that are alive."""
-        alive = self.nodes.take_reconnected()
-        self.ranks.set_rendezvous(store)
-        ready = {(rank.rank, rank.incarnation) for rank in snapshot.ranks if rank.ready}
-        await self.pending_events.wait_for_reconnect(ready & alive, has_frontend=False)
-        return alive & self.nodes.pids.keys()
+        links = self.links
+        alive = links.roster.take_reconnected()
+        links.ranks.set_rendezvous(prepared.store)
+        await links.loop.pending.wait_for_reconnect(_ready_ranks(snapshot) & alive, has_frontend=False)
+        return alive & links.roster.pids.keys()
 
-    async def adopt_from_supervisor(
-        self, snapshot: p.ControllerSnapshot, min_ranks: int, store: Rendezvous
-    ) -> frozenset[p.Identity]:
-        """Wait for the children of the previous supervisor to reconnect, and return the ranks that are alive."""
-        alive = self.processes.adopt(
-            self._inherited_children, {(rank.rank, rank.incarnation) for rank in snapshot.ranks}
+    # A later supervisor
+
+    async def _prepare_takeover(self, predecessor: SupervisorSnapshot) -> Prepared:
+        links, settings = self.links, self.links.get_settings()
+        store, (model, children) = await asyncio.gather(
+            _start_store(),
+            links.head_node.restore(make_configure_request(settings), settings.start_timeout),
         )
-        ready = {(rank.rank, rank.incarnation) for rank in snapshot.ranks if rank.ready}
-        if self.nodes.expected_ranks:
-            if snapshot.stop_by is None:
-                usable = ready & (alive | self.nodes.expected_ranks.keys())
-                self.nodes.can_serve_without = lambda absent: len(usable.difference(absent)) >= min_ranks
-            self.report_progress("waiting for worker nodes to reconnect")
-            reconnected = asyncio.create_task(self.nodes.wait_for_reconnect(RECONNECT_TIMEOUT_S))
-            await self.systemd.wait_during_startup(reconnected)  # keeps sending heartbeats to the master process
-            alive |= reconnected.result()
-            self.ranks.set_rendezvous(store)
-        await self.pending_events.wait_for_reconnect(ready & alive, self.processes.has_frontend)
+        if settings.hosts_listen is not None:
+            await links.head.lead(model, await links.head_node.get_model_digest(), links.runtime.scratch, store)
+        return Prepared(store, make_startup_config(model, settings, len(predecessor.controller.wanted)), children)
+
+    async def _adopt_from_supervisor(self, snapshot: p.ControllerSnapshot, prepared: Prepared) -> frozenset[p.Identity]:
+        """Wait for the children of the previous supervisor to reconnect, and return the ranks that are alive."""
+        links, roster, ranks = self.links, self.links.roster, self.links.head_node.ranks
+        known = {(rank.rank, rank.incarnation) for rank in snapshot.ranks}
+        for frontend in ranks.adopt(prepared.children, known):
+            links.frontend_process.adopt(frontend.pid)
+        alive = frozenset(known & ranks.pids.keys())
+        for identity in alive:
+            roster.add_rank(HEAD_NODE, identity, ranks.pids[identity])
+        if roster.expected_ranks:
+            usable = _ready_ranks(snapshot) & (alive | roster.expected_ranks.keys())
+
+            def can_serve_without(absent: Collection[p.Identity]) -> bool:
+                return snapshot.stop_by is not None or len(usable.difference(absent)) >= prepared.config.min_ranks
+
+            links.systemd.report_progress("waiting for worker nodes to reconnect")
+            reconnecting = asyncio.create_task(links.agents.wait_for_reconnect(can_serve_without))
+            await links.systemd.wait_during_startup(reconnecting)  # keeps sending heartbeats to the master process
+            await reconnecting
+            alive |= roster.take_reconnected()
+        links.ranks.set_rendezvous(prepared.store)
+        await links.loop.pending.wait_for_reconnect(_ready_ranks(snapshot) & alive, links.frontend_process.is_running)
         return alive
+
+
+async def _start_store() -> Rendezvous:
+    return (await run_in_daemon_thread(RendezvousStore)).address
+
+
+def _ready_ranks(snapshot: p.ControllerSnapshot) -> set[p.Identity]:
+    return {(rank.rank, rank.incarnation) for rank in snapshot.ranks if rank.ready}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 
 import structlog
@@ -24,14 +24,19 @@ RETRY_BACKOFF_S = (0.5, 10.0)
 class StateWriter:
     """Writes one state file at a time, off the event loop because the disk can be slow."""
 
-    def __init__(self, settings: Settings, on_barred_stored: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        on_barred_stored: Callable[[], None] = lambda: None,
+        barred_on_disk: Mapping[str, str] | None = None,
+    ) -> None:
         self._settings = settings
         self._on_barred_stored = on_barred_stored
         self._lock = asyncio.Lock()
         self._pending: dict[type[StoreAction], StoreAction] = {}  # the newest unwritten action of each type
         self._logged_failures: dict[type[StoreAction], StoreAction] = {}
         self._dirty = asyncio.Event()
-        self.barred_on_disk: dict[str, str] = {}  # as this daemon last read or wrote it; others may share the file
+        self.barred_on_disk = dict(barred_on_disk or {})  # as this daemon last saw it; others may share the file
 
     async def store(self, action: StoreAction) -> None:
         """Try to write the action's value. A failure is logged and left to `retry_failed_writes`."""

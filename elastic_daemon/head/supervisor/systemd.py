@@ -12,7 +12,7 @@ from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.settings.schema import Settings
-from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
+from watchdog.system.sd_notify import SystemdNotifier
 
 STARTUP_POLL_INTERVAL_S = 1.0
 EXIT_TIMEOUT_S = 20.0
@@ -21,18 +21,16 @@ SERVING_STATUSES = (Status.OK, Status.DEGRADED)
 
 
 class SystemdReporter:
-    """The supervisor replaces `notifier` and `send_heartbeat` once it is connected to the master process."""
-
-    def __init__(self, settings: Settings, notifier: SystemdNotifier | None = None) -> None:
-        self.notifier = notifier or SystemdNotifier(NotifyConfig())
-        self.send_heartbeat: Callable[[], None] = lambda: None
+    def __init__(self, settings: Settings, notifier: SystemdNotifier, send_heartbeat: Callable[[], None]) -> None:
+        self._notifier = notifier
+        self._send_heartbeat = send_heartbeat
         self._start_timeout_s = settings.start_timeout
         self._last_tick_at = time.monotonic()
-        self.report_progress("reading the model's configuration")
+        self.report_progress("importing the engine")
 
     def report_progress(self, phase: str) -> None:
         """Set the startup phase and restart the startup timeout."""
-        self._phase, self._startup_deadline = phase, time.monotonic() + self._start_timeout_s
+        self.phase, self._startup_deadline = phase, time.monotonic() + self._start_timeout_s
 
     @property
     def is_loop_alive(self) -> bool:
@@ -45,28 +43,28 @@ class SystemdReporter:
         """
         while not any(future.done() for future in futures):
             self._last_tick_at = time.monotonic()
-            self.send_heartbeat()
+            self._send_heartbeat()
             if self._last_tick_at < self._startup_deadline:
-                self.notifier.tick(lambda: f"starting: {self._phase}", serving=False)
+                self._notifier.tick(lambda: f"starting: {self.phase}", serving=False)
             await asyncio.wait(futures, timeout=STARTUP_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
 
     def tick(self, controller: Controller | None) -> None:
         self._last_tick_at = time.monotonic()
-        self.send_heartbeat()
+        self._send_heartbeat()
         if controller is not None:
-            self.notifier.tick(lambda: format_status(controller), serving=controller.status in SERVING_STATUSES)
+            self._notifier.tick(lambda: format_status(controller), serving=controller.status in SERVING_STATUSES)
 
     @contextlib.contextmanager
     def reloading(self, call_when_applied: Callable[[Callable[[], None]], None]) -> Iterator[None]:
         """Report a reload to systemd. It ends, even after an error, when `call_when_applied` calls back."""
-        self.notifier.notify_reloading()
+        self._notifier.notify_reloading()
         try:
             yield
         finally:
-            call_when_applied(self.notifier.notify_ready)
+            call_when_applied(self._notifier.notify_ready)
 
     def notify_stopping(self, drain_s: float) -> None:
-        self.notifier.notify_stopping(drain_s + EXIT_TIMEOUT_S)
+        self._notifier.notify_stopping(drain_s + EXIT_TIMEOUT_S)
 
 
 def format_status(controller: Controller) -> str:

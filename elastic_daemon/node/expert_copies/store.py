@@ -23,7 +23,7 @@ from elastic_daemon.node.resources import (
     memory_capacities,
 )
 from elastic_daemon.node.runtime.directory import RuntimePaths
-from elastic_daemon.wire.copy_messages import KnownCopies
+from elastic_daemon.wire.node_messages import KnownCopies
 from watchdog.system.threads import CallerRunsExecutor
 
 FILL_BYTES_PER_S = 10e9

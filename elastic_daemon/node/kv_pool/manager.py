@@ -1,4 +1,4 @@
-"""Manages the KV pool of one node, in the supervisor or the agent: its size, each rank's share, and dead segments."""
+"""Manages the KV pool of one node: its size, each rank's share, and dead segments."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import contextlib
 import os
 import time
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -82,9 +82,17 @@ def plan_pool(runtime: RuntimePaths, request: Configure, model: ModelInfo, ranks
     return sizing.size_automatically(room, demand, model.kv_cache_bytes, model.kv_bytes_per_token), demand
 
 
+@dataclass(frozen=True)
+class PoolSnapshot:
+    """The pool's size per rank, and the demand that it was computed for. All other state is in the directory."""
+
+    rank_bytes: int
+    demand: Demand
+
+
 class NodePool:
     """`live` returns the node's ranks that have not exited. `is_awaited` tells whether moved requests have yet to
-    resume. All other state is in the directory, so a new supervisor needs only `rank_bytes` and `demand`."""
+    resume."""
 
     def __init__(
         self,
@@ -92,16 +100,21 @@ class NodePool:
         events: EventLog,
         live: Callable[[], Collection[Identity]],
         is_awaited: Callable[[], bool],
+        snapshot: PoolSnapshot | None = None,
     ) -> None:
         self._events = events
         self._runtime = runtime
         self._live = live
         self._is_awaited = is_awaited
-        self.rank_bytes = 0
-        self.demand = Demand(0)
+        self.rank_bytes = 0 if snapshot is None else snapshot.rank_bytes
+        self.demand = Demand(0) if snapshot is None else snapshot.demand
         self._starting: set[int] = set()  # forked, and yet to allocate
         self._died_at: dict[int, float] = {}
         self._awaited_at = 0.0
+
+    @property
+    def snapshot(self) -> PoolSnapshot:
+        return PoolSnapshot(self.rank_bytes, self.demand)
 
     async def configure(self, request: Configure, model: ModelInfo, ranks: int, off_reason: str = "") -> None:
         """Size the pool before any of the node's `ranks` ranks starts. Raise ConfigError."""

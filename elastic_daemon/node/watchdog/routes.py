@@ -7,23 +7,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
+import uvicorn
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, ValidationError
 from starlette.types import ASGIApp
 
-from elastic_daemon.node.watchdog.handler import GpusBody, ReportRejected, StandstillBody, VerdictBody
+from elastic_daemon.api.listeners import bind_private_listener
+from elastic_daemon.api.server import EmbeddedServer
+from elastic_daemon.node.watchdog.handler import WatchdogHandler
+from elastic_daemon.node.watchdog.reports import GpusBody, ReportRejected, StandstillBody, VerdictBody
 
 _DISABLED = "this daemon was started with --watchdog off"
-
-
-class WatchdogHandler(Protocol):
-    def bindings(self) -> dict[str, Any]: ...
-    def on_gpus(self, body: GpusBody, /) -> None: ...
-    def on_standstill(self, body: StandstillBody, /) -> None: ...
-    def on_verdict(self, verdict: VerdictBody, /) -> None: ...
 
 
 def build_watchdog_app(control_app: ASGIApp, handler: WatchdogHandler | None) -> FastAPI:
@@ -52,6 +49,13 @@ def build_watchdog_app(control_app: ASGIApp, handler: WatchdogHandler | None) ->
     add_put_route("/watchdog/standstill", StandstillBody, lambda handler, body: handler.on_standstill(body))
     app.mount("/", control_app)
     return app
+
+
+async def serve_watchdog_routes(handler: WatchdogHandler, path: str) -> None:
+    """Serve only these routes on the Unix socket at `path`, until cancelled."""
+    app = build_watchdog_app(FastAPI(openapi_url=None), handler)
+    config = uvicorn.Config(app, lifespan="off", log_level="warning", access_log=False, workers=1, ws="none")
+    await EmbeddedServer(config).serve(sockets=[bind_private_listener(path)])
 
 
 async def _parse_body(request: Request, model: type[BaseModel]) -> BaseModel:

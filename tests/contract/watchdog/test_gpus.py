@@ -17,10 +17,10 @@ from fastapi import FastAPI
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.node.watchdog.gpus import GpuAllowList, query_gpus
-from elastic_daemon.node.watchdog.handler import SupervisorWatchdogHandler
+from elastic_daemon.node.watchdog.handler import WatchdogHandler
 from elastic_daemon.node.watchdog.routes import build_watchdog_app
 from tests.contract.watchdog.fake_daemon import DaemonRoutes, Watchdog, until, watching
-from tests.unit.node.watchdog.test_handler import FakeSupervisor
+from tests.unit.node.watchdog.fake_supervisor import FakeSupervisor
 from watchdog.policy.signals import load_signal_table
 from watchdog.simulator import create, driver_environment
 from watchdog.status import render_status
@@ -33,7 +33,7 @@ STALL_REASONS = [load_signal_table().rule(signal).name for signal in ("driver_sl
 class Harness:
     """A handler with a fake supervisor of two ranks, and a watchdog with four GPUs."""
 
-    def __init__(self, supervisor: FakeSupervisor, handler: SupervisorWatchdogHandler, watchdog: Watchdog) -> None:
+    def __init__(self, supervisor: FakeSupervisor, handler: WatchdogHandler, watchdog: Watchdog) -> None:
         self.supervisor, self.handler, self.watchdog = supervisor, handler, watchdog
 
     def seen(self) -> dict[str, p.GpuSeen]:
@@ -76,7 +76,7 @@ class Harness:
 def run_harness(directory: Path, *options: str, allowed: GpuAllowList | None = None) -> Iterator[Harness]:
     sim = create(directory, 4)
     supervisor = FakeSupervisor()
-    handler = SupervisorWatchdogHandler(supervisor, directory, allowed)
+    handler = supervisor.make_handler(directory, allowed)
     app = build_watchdog_app(FastAPI(), handler)
     server = uvicorn.Server(uvicorn.Config(app, uds=str(directory / "http.sock"), log_level="warning"))
     thread = threading.Thread(target=server.run)

@@ -31,7 +31,7 @@ def agent(socket_dir: Path) -> Iterator[subprocess.Popen[str]]:
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environ, start_new_session=True
         ) as process:
             try:
-                assert any("first_host_out_of_reach" in line for line in process.stdout)
+                assert any("head_unreachable" in line for line in process.stdout)
                 yield process
             finally:
                 process.kill()

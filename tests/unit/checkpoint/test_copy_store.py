@@ -11,7 +11,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.node.expert_copies.store import CopyStore
 from elastic_daemon.node.resources import Capacity
 from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
-from elastic_daemon.wire.copy_messages import KnownCopies
+from elastic_daemon.wire.node_messages import KnownCopies
 
 SIZE = 10
 NEEDED, REDUNDANT, OBSOLETE = COPIES = (0, 1), (0, 2), (1, 0)

@@ -5,13 +5,18 @@ import errno
 import os
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
 from structlog.testing import capture_logs
 
+from elastic_daemon.head.supervisor.expert_sources import keep_checkpoint_cached
 from elastic_daemon.node import checkpoint_cache as page_cache
-from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, keep_resident, prefetch_checkpoint
+from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, prefetch_checkpoint
+from elastic_daemon.wire.node_messages import PrefetchCheckpoint
+from elastic_daemon.wire.zygote_messages import ModelInfo
+from tests.unit.head.supervisor.harness import make_supervisors
 
 SIZE = 32 << 20
 
@@ -42,8 +47,21 @@ def weights(tmp_path):
     return path
 
 
-async def test_evicted_weights_are_prefetched_repeatedly(weights):
-    task = asyncio.create_task(keep_resident(weights.parent, lambda: True, lambda: None, 0.01))
+@pytest.fixture
+def make_node(clean_environment, socket_dir, weights):
+    async def make(**flags):
+        node = supervisors.make(**flags).links.head_node
+        model = ModelInfo("m", 16, 8, directory=str(weights.parent))
+        node.zygote.list_children = AsyncMock(return_value=Mock(model_info=model))
+        await node.restore(Mock(arguments=()), 1.0)
+        return node
+
+    with make_supervisors(socket_dir) as supervisors:
+        yield make
+
+
+async def test_evicted_weights_are_prefetched_repeatedly(weights, make_node):
+    task = asyncio.create_task(keep_checkpoint_cached(lambda: True, (await make_node()).handle, 0.01))
     try:
         for _ in range(2):
             before = disk_read_bytes()
@@ -56,30 +74,22 @@ async def test_evicted_weights_are_prefetched_repeatedly(weights):
         task.cancel()
 
 
-async def test_no_node_prefetches_before_it_is_wanted(weights):
-    evict(weights)
-    wanted, remote_prefetched = iter([False, False, True]), asyncio.Event()
-
-    def is_wanted():
-        assert not remote_prefetched.is_set()
-        assert disk_read_bytes() - before < SIZE // 8
-        return next(wanted)
-
-    before = disk_read_bytes()
-    task = asyncio.create_task(keep_resident(weights.parent, is_wanted, remote_prefetched.set, 60))
-    await asyncio.wait_for(remote_prefetched.wait(), 30)
+async def test_no_node_prefetches_before_it_is_needed():
+    needed, commands = iter([False, False, True]), asyncio.Queue()
+    task = asyncio.create_task(keep_checkpoint_cached(needed.__next__, commands.put_nowait, 60))
+    assert await asyncio.wait_for(commands.get(), 30) == PrefetchCheckpoint()
     task.cancel()
-    assert next(wanted, None) is None
+    assert next(needed, None) is None
 
 
-async def test_a_head_without_ranks_only_triggers_the_workers(tmp_path, monkeypatch):
-    rounds, read = asyncio.Queue(), []
+@pytest.mark.parametrize("local_ranks", [0, 2])
+async def test_only_a_node_with_ranks_prefetches(make_node, monkeypatch, local_ranks):
+    read = []
     monkeypatch.setattr(page_cache, "prefetch_checkpoint", lambda *arguments: read.append(arguments))
-    task = asyncio.create_task(keep_resident(tmp_path, lambda: True, lambda: rounds.put_nowait(1), 0, has_ranks=False))
-    for _ in range(2):
-        await asyncio.wait_for(rounds.get(), 30)
-    task.cancel()
-    assert not read
+    node = await make_node(local_ranks=local_ranks, hosts_listen="10.0.0.1:7700", hosts_key="hosts.pem")
+    node.handle(PrefetchCheckpoint())
+    await node._tasks.drain(30)
+    assert bool(read) is bool(local_ranks)
 
 
 def test_checkpoint_larger_than_free_memory_is_not_read(weights, monkeypatch):

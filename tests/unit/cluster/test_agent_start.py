@@ -14,19 +14,18 @@ from elastic_daemon.cli.commands.agent import run_agent
 from elastic_daemon.cluster import agent
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV
-from elastic_daemon.node.watchdog.handler import GpusBody
 from elastic_daemon.settings import environment
 from elastic_daemon.settings.schema import FOREVER_S, Device
-from elastic_daemon.wire.node_messages import (
+from elastic_daemon.wire.agent_messages import (
     AgentLeaving,
-    FenceEpoch,
     JoinAccepted,
     JoinConfig,
     LeaveRejected,
     Shutdown,
     ShutdownStarted,
 )
-from tests.unit.node.watchdog.test_link import listing
+from elastic_daemon.wire.node_messages import FenceEpoch
+from tests.unit.node.watchdog.fake_supervisor import listing
 from watchdog.policy.state import STATE_FILE_NAME
 
 
@@ -36,52 +35,46 @@ def on_eight_gpus(ranks, monkeypatch, tmp_path, visible=None):
     monkeypatch.delenv(VISIBLE_DEVICES_ENV, raising=False)
     if visible is not None:
         monkeypatch.setenv(VISIBLE_DEVICES_ENV, visible)
-    monkeypatch.setattr(agent, "query_gpus", AsyncMock(return_value=listed))
+    monkeypatch.setattr("elastic_daemon.node.node.query_gpus", AsyncMock(return_value=listed))
     monkeypatch.setattr(agent, "ZygoteProcess", Mock())
-    runtime = Mock(path=tmp_path, kv_pool_dir=tmp_path / "kv-pool")
+    runtime = Mock(path=tmp_path, stable_path=tmp_path, kv_pool_dir=tmp_path / "kv-pool")
     return agent.Agent(agent.AgentConfig("b", "0.1.0", Device.CUDA, ranks, "lo"), runtime, Mock(), Mock(), Mock())
 
 
-def gpus_for(ranks, monkeypatch, tmp_path):
-    return asyncio.run(on_eight_gpus(ranks, monkeypatch, tmp_path)._find_gpus())
+async def gpus_for(ranks, monkeypatch, tmp_path):
+    await (worker := on_eight_gpus(ranks, monkeypatch, tmp_path))._find_gpus()
+    return worker._node.gpus
 
 
-def test_watchdog_bindings_have_the_gpu_slots(monkeypatch, tmp_path):
-    node = on_eight_gpus(None, monkeypatch, tmp_path)
-    asyncio.run(node._find_gpus())
-    node._ranks, node._rank_gpus = SimpleNamespace(rank_pids={(2, 7): (98, 99)}), {(2, 7): ("GPU-4", "GPU-5")}
-    [row] = node._watchdog_handler.bindings()["ranks"]
+async def test_watchdog_bindings_have_the_gpu_slots(monkeypatch, tmp_path):
+    await (worker := on_eight_gpus(None, monkeypatch, tmp_path))._find_gpus()
+    worker._node.ranks, worker._node.rank_gpus = SimpleNamespace(pids={(2, 7): (98, 99)}), {(2, 7): ("GPU-4", "GPU-5")}
+    [row] = worker._node.watchdog_handler.bindings()["ranks"]
     assert (row["gpu"], row["slot"], row["heartbeat"]) == ("GPU-4", "slot-4", None)
     assert row["gpus"] == [{"gpu": "GPU-4", "slot": "slot-4"}, {"gpu": "GPU-5", "slot": "slot-5"}]
 
 
-def test_new_foreign_gpu_is_logged_once(monkeypatch, tmp_path):
-    node = on_eight_gpus(None, monkeypatch, tmp_path, visible="0")
-    asyncio.run(node._find_gpus())
-    body = GpusBody(gpus=[{"uuid": "GPU-new", "index": 1, "slot": "slot-1", "fit": True, "verdict": "ok"}])
-    with capture_logs() as logs:
-        node._watchdog_handler.on_gpus(body)
-        node._watchdog_handler.on_gpus(body)
-    assert [(entry["event"], entry["gpu"]) for entry in logs] == [("gpu_not_ours", "GPU-new")]
-
-
 @pytest.mark.parametrize(("ranks", "expected"), [(8, ["gpus_missing"]), (7, []), (None, [])])
-def test_agent_joins_with_the_readable_gpus(monkeypatch, tmp_path, ranks, expected):
+async def test_agent_joins_with_the_readable_gpus(monkeypatch, tmp_path, ranks, expected):
     with capture_logs() as logs:
-        assert len(gpus_for(ranks, monkeypatch, tmp_path)) == 7
+        assert len(await gpus_for(ranks, monkeypatch, tmp_path)) == 7
     assert [entry["event"] for entry in logs] == ["gpus_unread", *expected]
 
 
-def test_more_gpus_than_ranks_is_refused(monkeypatch, tmp_path):
+async def test_agent_joins_with_the_visible_gpus(monkeypatch, tmp_path):
+    await (worker := on_eight_gpus(None, monkeypatch, tmp_path, visible="2,0"))._find_gpus()
+    assert worker._make_hello().gpus == ("GPU-2", "GPU-0")
+
+
+async def test_more_gpus_than_ranks_is_refused(monkeypatch, tmp_path):
     with pytest.raises(ConfigError, match=rf"--ranks 6\b.*\b7 GPUs.*{VISIBLE_DEVICES_ENV}"):
-        gpus_for(6, monkeypatch, tmp_path)
+        await gpus_for(6, monkeypatch, tmp_path)
 
 
 @pytest.mark.parametrize("device", Device)
-def test_only_simulated_gpus_keep_state_in_the_runtime_directory(monkeypatch, tmp_path, device):
-    monkeypatch.setattr(agent, "ZygoteProcess", Mock())
-    node = agent.Agent(agent.AgentConfig("b", "0.1.0", device, 1, "lo"), Mock(path=tmp_path), Mock(), Mock(), Mock())
-    assert ("--state-dir" in node._watchdog._command) is (device is Device.CPU)
+def test_only_simulated_gpus_keep_state_in_the_runtime_directory(tmp_path, device):
+    options = agent.AgentConfig("b", "0.1.0", device, 1, "lo").for_node(tmp_path).watchdog_options
+    assert ("--state-dir" in options) is (device is Device.CPU)
 
 
 def test_watchdog_state_of_an_earlier_release_is_migrated(monkeypatch, tmp_path):
@@ -171,19 +164,18 @@ def test_infinite_timeout_becomes_finite(agent_loop, tmp_path):
     assert agent_command.ClientPorts.call_args.args[-1] == FOREVER_S
 
 
-def test_watchdog_flags_are_passed_on(agent_loop, monkeypatch, tmp_path):
-    monkeypatch.setattr(agent, "ZygoteProcess", Mock())
+def test_watchdog_flags_are_passed_on(agent_loop, tmp_path):
     run(tmp_path, "--watchdog-flags=--mode observe")
-    node = agent.Agent(agent_loop.call_args.args[0], Mock(path=tmp_path), Mock(), Mock(), Mock())
-    assert node._watchdog._command[-2:] == ("--mode", "observe")
+    assert agent_loop.call_args.args[0].for_node(tmp_path).watchdog_options[-2:] == ("--mode", "observe")
 
 
-def test_clients_are_refused_while_the_head_node_is_unresponsive(monkeypatch, tmp_path):
+async def test_clients_are_refused_while_the_head_node_is_unresponsive(monkeypatch, tmp_path):
     node = on_eight_gpus(None, monkeypatch, tmp_path)
-    node._joined, node._tasks, node._clients = True, Mock(spawn=asyncio.run), Mock(open=AsyncMock())
+    node._joined, node._clients = True, Mock(open=AsyncMock())
     counts = []
     for node._proxy.unacked_s in (agent.REFUSE_CLIENTS_AFTER_S, agent.REFUSE_CLIENTS_AFTER_S + 0.1, 0.0, 0.0):
         node._check_link()
+        await node._tasks.drain(30.0)
         counts.append((node._clients.stop_listening.call_count, node._clients.open.await_count))
     assert counts == [(0, 0), (1, 0), (1, 1), (1, 1)]
 
@@ -206,23 +198,23 @@ async def test_stopping_agent_accepts_clients_only_while_the_daemon_drains(monke
     assert accepting == ([True] if daemon_first else [True, False, True])
 
 
-def test_verdicts_are_resent_after_each_supervisors_first_fence(monkeypatch, tmp_path):
+async def test_verdicts_are_resent_after_each_supervisors_first_fence(monkeypatch, tmp_path):
     node = on_eight_gpus(None, monkeypatch, tmp_path)
-    node._ranks, node._tasks, node._join = SimpleNamespace(rank_pids={}), Mock(), Mock()
+    node._tasks, node._join = Mock(), Mock()
     resent = []
     for message in (JoinConfig("daemon", Mock()), FenceEpoch(2), FenceEpoch(3)) * 2:
-        before = node._watchdog_handler.bindings()["instance"]
-        asyncio.run(node._on_message(message))
-        resent.append(node._watchdog_handler.bindings()["instance"] != before)
+        before = node._node.watchdog_handler.bindings()["instance"]
+        await node._on_message(message)
+        resent.append(node._node.watchdog_handler.bindings()["instance"] != before)
     assert resent == [False, True, False] * 2
 
 
 def with_a_rank(monkeypatch, tmp_path, silent_s=0.0, **config):
     node = on_eight_gpus(None, monkeypatch, tmp_path)
     node._config, node._joined, node._daemon_id = replace(node._config, **config), True, "daemon"
-    node._ranks, node._head, node._send = Mock(rank_pids={(2, 7): (98,)}), Mock(silent_s=silent_s), Mock()
+    node._node.ranks, node._head, node.report = Mock(pids={(2, 7): (98,)}), Mock(silent_s=silent_s), Mock()
     node._proxy, node._clients = Mock(last_error=None, pop_cut_off=lambda before: []), AsyncMock(drain_timeout_s=0.0)
-    node._clients.stop_listening, node._exit_code = Mock(), asyncio.get_running_loop().create_future()
+    node._clients.stop_listening = Mock()
     return node
 
 
@@ -235,14 +227,14 @@ async def test_ranks_wait_for_a_head_until_the_timeout(monkeypatch, tmp_path, si
     node._join = AsyncMock()
     await node._on_message(JoinConfig("daemon", Mock(), head_timeout_s=900))
     node._check_head()
-    assert node._ranks.kill_all.called is killed
+    assert node._node.ranks.kill_all.called is killed
 
 
 @pytest.mark.parametrize(("keep_ranks", "once"), [(False, False), (True, False), (True, True)])
 async def test_only_a_handover_leaves_the_ranks_running(monkeypatch, tmp_path, keep_ranks, once):
     node = with_a_rank(monkeypatch, tmp_path, once=once)
     await node._on_message(Shutdown(keep_ranks))
-    assert node._ranks.kill_all.called is (once or not keep_ranks)
+    assert node._node.ranks.kill_all.called is (once or not keep_ranks)
 
 
 @pytest.mark.parametrize("end", ["moved", "rejected", "head lost"])
@@ -252,20 +244,11 @@ async def test_stopping_agent_waits_for_its_ranks_to_move(monkeypatch, tmp_path,
     node.stop()
     assert not (await asyncio.wait([node._exit_code], timeout=0.2))[0] and node.unready_reason()
     await node._on_message(JoinAccepted())  # from the next supervisor
-    assert [type(call.args[0]) for call in node._send.call_args_list] == [AgentLeaving] * 2
+    assert [type(call.args[0]) for call in node.report.call_args_list] == [AgentLeaving] * 2
     if end == "moved":
-        node._ranks.rank_pids = {}
+        node._node.ranks.pids = {}
     elif end == "rejected":
         await node._on_message(LeaveRejected("too few ranks would remain"))
     else:
         node._head.silent_s = agent.ABANDON_LEAVE_AFTER_S
     assert await asyncio.wait_for(node._exit_code, 30) == 0
-
-
-def test_vanished_gpu_stays_listed_as_unfit_until_another_replaces_it(monkeypatch, tmp_path):
-    handler = on_eight_gpus(None, monkeypatch, tmp_path)._watchdog_handler
-    handler.initial_gpus, seen = ("GPU-a", "GPU-b"), []
-    for listed in ("a", "a", "ac"):
-        handler.on_gpus(GpusBody(gpus=[{"uuid": f"GPU-{name}", "fit": True, "verdict": "ok"} for name in listed]))
-        seen.append({gpu.uuid[-1]: gpu.fit for gpu in handler.gpus.gpus})
-    assert seen == [{"a": True, "b": False}] * 2 + [{"a": True, "c": True}]

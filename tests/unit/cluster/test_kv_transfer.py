@@ -11,13 +11,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from elastic_daemon.cluster.kv_transfer import KvEndpoint, KvTransferCoordinator
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.head.supervisor.kv_transfers import KvTransferCoordinator
+from elastic_daemon.node.kv_pool.endpoint import KvEndpoint
 from elastic_daemon.node.kv_pool.epoch import invalidate_all
 from elastic_daemon.node.kv_pool.pool import Pool
 from elastic_daemon.node.kv_pool.segment import Segment
 from elastic_daemon.node.kv_pool.transfer import BLOCK, OFFER, Stream, receive_blocks, send_blocks
-from elastic_daemon.wire.transfer_messages import KvTransferEnded, SendKv
+from elastic_daemon.wire.node_messages import KvTransferEnded, SendKv
 from tests.support.certificates import make_hosts_key
 from tests.support.kv_blocks import LAYOUT, loadable, make_keys, make_writer, store, write
 

@@ -29,12 +29,12 @@ from elastic_daemon.cluster.head_monitor import HeadMonitor
 from elastic_daemon.cluster.hub import Hub, local_client_address, read_head_file, write_head_file
 from elastic_daemon.cluster.rank_proxy import HANDSHAKE_TIMEOUT_MESSAGE, HeadAddress, RankProxy, connect_to_head
 from elastic_daemon.cluster.relay import IDLE_AFTER_S, StreamPair, enable_keepalive
-from elastic_daemon.cluster.tls import KEYGEN_COMMAND, load_client_context, load_server_context
 from elastic_daemon.controller.nodes.head_failover import HeadInfo
+from elastic_daemon.controller.nodes.timeouts import ESSENTIAL_NODE_TIMEOUT_S
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.supervisor.nodes import ESSENTIAL_NODE_TIMEOUT_S
 from elastic_daemon.node.network import find_interface, get_source_address
 from elastic_daemon.node.runtime.directory import RuntimeDir
+from elastic_daemon.wire.tls import KEYGEN_COMMAND, load_client_context, load_server_context
 from tests.support import tools
 from tests.support.certificates import make_hosts_key
 from tests.support.documents import ROOT

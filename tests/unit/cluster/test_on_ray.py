@@ -23,11 +23,11 @@ import pytest
 from elastic_daemon.cluster.ray import agent_monitor, sidecar
 from elastic_daemon.cluster.ray.agent_dir import AgentDir, ProcessId, has_agent
 from elastic_daemon.cluster.ray.certificates import CertificateAuthority, create_key_and_csr
-from elastic_daemon.cluster.tls import load_client_context, load_server_context
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.head.master.startup import create_master
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
+from elastic_daemon.wire.tls import load_client_context, load_server_context
 from tests.e2e.service_manager import wait_until
 from tests.support.certificates import make_hosts_key, write_ca_signed
 

@@ -10,7 +10,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.integrity.incidents import REPEAT_WINDOW_S
 from elastic_daemon.controller.membership import RankState, Status
-from elastic_daemon.controller.nodes.head_failover import NodeReport, ReplicatedState, make_portable, plan_adoption
+from elastic_daemon.controller.nodes.head_failover import RankOffer, ReplicatedState, make_portable, plan_adoption
 from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
@@ -246,7 +246,7 @@ def test_next_head_keeps_the_incidents_and_the_highest_generation() -> None:
     state = ReplicatedState("config", "head", 1, 2, make_portable(shell.snapshot), {})
     deposed = replace(state, generation=0, controller=replace(state.controller, cache_generation=5))
     ranks = frozenset(map(shell.identity, range(4)))
-    adoption = plan_adoption({"b": NodeReport(state, ranks), "c": NodeReport(deposed, frozenset())})
+    adoption = plan_adoption({"b": RankOffer(state, ranks), "c": RankOffer(deposed, frozenset())})
     assert adoption is not None
     shell.snapshot = adoption.state.controller
     assert published(fail_over(shell, gpus=GpuPool(gpus, 1, 0.0))).cache_generation == 5

@@ -157,8 +157,7 @@ def test_recoveries_are_kept_up_to_a_limit() -> None:
 def test_tokens_reach_the_recovery_that_removed_their_rank_and_outlive_the_supervisor() -> None:
     lines: list[bytes] = []
     store = SimpleNamespace(append=lines.append, lines=lambda: lines)
-    history = RecoveryHistory()
-    history.attach_store(store)
+    history = RecoveryHistory(store)
     history.add_tokens(8, {"restored": 5000})
     history.discard_tokens([8])  # its first drain was canceled
     history.add_tokens(8, {"restored": 100, "recomputed": 1})
@@ -168,6 +167,5 @@ def test_tokens_reach_the_recovery_that_removed_their_rank_and_outlive_the_super
     history.add_tokens(7, {"restored": 30, "recomputed": 3})
     expected = [{"restored": 50, "recomputed": 5}, {"restored": 100, "recomputed": 1}]
     assert [row["tokens"] for row in history.to_json()] == expected
-    successor = RecoveryHistory()
-    successor.attach_store(store)
+    successor = RecoveryHistory(store)
     assert successor.to_json() == history.to_json()

@@ -5,18 +5,15 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.nodes import WorkerNodes
-from elastic_daemon.head.supervisor.rank_link import RankLinks
+from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.node.runtime.fence_word import FenceWord
-from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.control_server import RankPeer
 from elastic_daemon.wire.rank_messages import SetLogLevel, ToRank
+from tests.unit.head.supervisor.harness import make_supervisors
 
 READER = """
 import sys
@@ -88,36 +85,36 @@ class RecordingRank(RankPeer):
             self.received.append((message, self._seen.epoch))
 
 
-def make_links(word: FenceWord, *ranks: RecordingRank) -> RankLinks:
-    stub: Any = SimpleNamespace()
-    nodes = WorkerNodes(EventLog(), lambda event: None, Path())
-    links = RankLinks(stub, nodes, stub, lambda event: None, "info")
-    links.fence = word
-    for rank in ranks:
-        links.on_connect(rank)
-    return links
+@pytest.fixture
+async def links(clean_environment, socket_dir):
+    with make_supervisors(socket_dir) as supervisors:
+        yield supervisors.make().links
 
 
-def test_word_is_written_before_first_message(word: FenceWord, tmp_path: Path) -> None:
-    seen = FenceWord(tmp_path / "fence")
-    ranks = [RecordingRank(rank, 11 + rank, seen) for rank in range(3)]
-    links = make_links(word, *ranks)
-    links.send(p.Resume(0, 4))
-    assert seen.epoch == 0
+def connect_ranks(links, *identities: p.Identity) -> list[RecordingRank]:
+    ranks = [RecordingRank(*identity, FenceWord(links.runtime.fence_word)) for identity in identities]
     for rank in ranks:
-        links.send(p.Fence(rank.rank, 5))
+        links.roster.add_rank(HEAD_NODE, (rank.rank, rank.incarnation))
+        links.ranks.on_connect(rank)
+    return ranks
+
+
+async def test_word_is_written_before_first_message(links) -> None:
+    ranks = connect_ranks(links, (0, 11), (1, 12), (2, 13))
+    links.ranks.send(p.Resume(0, 4))
+    for rank in ranks:
+        links.ranks.send(p.Fence(rank.rank, 5))
     assert ranks[0].received == [(p.Resume(0, 4), 0), (p.Fence(0, 5), 5)]
     assert [rank.received for rank in ranks[1:]] == [[(p.Fence(1, 5), 5)], [(p.Fence(2, 5), 5)]]
 
 
-def test_only_newest_connected_incarnation_gets_message(word: FenceWord) -> None:
-    old, new = RecordingRank(1, 11, word), RecordingRank(1, 14, word)
-    links = make_links(word, old, new)
-    links.send(p.Fence(1, 2))
-    links.remove_rank((1, 14))
-    links.send(p.Fence(1, 3))
-    links.remove_rank((1, 11))
-    links.send(p.Fence(1, 4))
+async def test_only_newest_connected_incarnation_gets_message(links) -> None:
+    old, new = connect_ranks(links, (1, 11), (1, 14))
+    links.ranks.send(p.Fence(1, 2))
+    links.ranks.remove_rank((1, 14))
+    links.ranks.send(p.Fence(1, 3))
+    links.ranks.remove_rank((1, 11))
+    links.ranks.send(p.Fence(1, 4))
     assert [message for message, _ in new.received] == [p.Fence(1, 2)]
     assert [message for message, _ in old.received] == [p.Fence(1, 3)]
-    assert word.epoch == 4, "even if no rank is connected"
+    assert FenceWord(links.runtime.fence_word).epoch == 4, "even if no rank is connected"

@@ -18,11 +18,11 @@ import yaml
 from bench.kubernetes.cluster import HOSTS_GAUGE
 from elastic_daemon import __version__
 from elastic_daemon.cluster.kubernetes import decisions
-from elastic_daemon.cluster.tls import load_client_context, load_server_context
 from elastic_daemon.head.supervisor.systemd import EXIT_TIMEOUT_S
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
+from elastic_daemon.wire.tls import load_client_context, load_server_context
 from tests.support.command_parsers import parse_command
 from tests.support.documents import ROOT, commands
 from tests.unit.project.helm_chart import AUTOSCALED, CHART, MULTI, SINGLE, container_of, helm, of_kind, pods, render

@@ -6,27 +6,33 @@ import math
 from dataclasses import replace
 from unittest.mock import Mock
 
+import pytest
 from prometheus_client import CollectorRegistry
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import RankState
-from elastic_daemon.head.supervisor.process import Supervisor
-from elastic_daemon.settings.schema import Settings
-from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.integrity import NON_FINITE_EVENT_INTERVAL_S, IntegrityMetrics, NonFiniteLog
 from elastic_daemon.wire.frontend_messages import FrontendStats
+from tests.unit.head.supervisor.harness import execute, make_supervisors, start_recording
 from tests.unit.telemetry.exported_metrics import render_metrics
 
 
-async def test_the_supervisor_counts_findings_checks_and_requests() -> None:
-    supervisor, front_end = Supervisor(Settings(), SettingsSources({}, {})), Mock()
+@pytest.fixture
+async def supervisor(clean_environment, socket_dir):
+    with make_supervisors(socket_dir) as supervisors:
+        start_recording(supervisor := supervisors.make())
+        yield supervisor
+
+
+async def test_the_supervisor_counts_findings_checks_and_requests(supervisor) -> None:
+    front_end = Mock()
     corruption = p.RecordEvent("corruption_detected", {"cause": "checksum", "action": "reload", "last_good_at": None})
-    supervisor._execute((corruption, p.RecordEvent("audit_inconclusive", {}), p.RecordEvent("gpu_barred", {})))
+    execute(supervisor, corruption, p.RecordEvent("audit_inconclusive", {}), p.RecordEvent("gpu_barred", {}))
     for rank in range(2):
-        supervisor._ranks.on_message(Mock(), p.RankChecked(rank, rank + 1, 1, 0, 4.0, 0.25, ()))
-    supervisor._frontend.on_connect(front_end)
-    supervisor._frontend.on_message(front_end, FrontendStats(0, {}, 0, None, (), non_finite_logits={"failed": 3}))
+        supervisor.links.ranks.on_message(Mock(), p.RankChecked(rank, rank + 1, 1, 0, 4.0, 0.25, ()))
+    supervisor.links.frontend.on_connect(front_end)
+    supervisor.links.frontend.on_message(front_end, FrontendStats(0, {}, 0, None, (), non_finite_logits={"failed": 3}))
     expected = {
         ("elastic_corruptions_total", "reload,checksum"): 1,
         ("elastic_corruptions_total", "restart,checksum"): 0,
@@ -35,7 +41,7 @@ async def test_the_supervisor_counts_findings_checks_and_requests() -> None:
         ("elastic_integrity_check_seconds_total", ""): 0.5,
         ("elastic_non_finite_logits_total", "failed"): 3,
     }
-    assert render_metrics(supervisor.metrics).items() >= expected.items()
+    assert render_metrics(supervisor.links.metrics).items() >= expected.items()
 
 
 def test_gauges_follow_the_serving_rank_that_is_furthest_behind() -> None:

@@ -10,11 +10,12 @@ import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
 
-from elastic_daemon.api.group_reports import MAX_RECOVERIES
+from elastic_daemon.api.group_reports import MAX_RECOVERIES, RecoveryHistory
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.controller.health_report import HealthView, WatchdogView
 from elastic_daemon.controller.membership import Status
@@ -101,8 +102,8 @@ def test_watchdog_down() -> None:
 
 def test_front_end_stats_feed_gaps_and_refusals() -> None:
     metrics = Metrics()
-    link = FrontendLink(EventLog(), metrics, lambda event: None)
-    link.on_connect(peer := object())
+    link = FrontendLink(Mock(), EventLog(), metrics, RecoveryHistory(), lambda event: None, lambda: None)
+    link.on_connect(peer := Mock())
     # A previous supervisor has counted the first 500 refusals.
     link.on_message(peer, FrontendStats(0, {}, refused=500, refusal_reason=None, token_gaps=()))
     link.on_message(peer, FrontendStats(2, {0: 2}, refused=501, refusal_reason=None, token_gaps=(0.12, 3.0)))
@@ -115,8 +116,8 @@ def test_front_end_stats_feed_gaps_and_refusals() -> None:
 
 def test_front_end_stats_feed_the_token_counts() -> None:
     metrics = Metrics()
-    link = FrontendLink(EventLog(), metrics, lambda event: None)
-    link.on_connect(peer := object())
+    link = FrontendLink(Mock(), EventLog(), metrics, RecoveryHistory(), lambda event: None, lambda: None)
+    link.on_connect(peer := Mock())
     link.recoveries.record(RecoveryReport(2, RecoveryKind.SHRINK, (0,), "", {}, None), 1, 1e9, [7])
     link.on_message(peer, FrontendStats(0, {}, 0, None, (), True, {7: (900, 12), 8: (100, 3)}, protected_share=0.5))
     assert metrics.totals()["tokens"] == {"restored": 1000, "recomputed": 15}

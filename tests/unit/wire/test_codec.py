@@ -14,13 +14,12 @@ from elastic_daemon.controller.nodes.head_failover import ReplicatedState
 from elastic_daemon.controller.placement import Placement, SlotLoad, Source
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.tls import TlsConfig
+from elastic_daemon.wire import agent_messages as a
 from elastic_daemon.wire import frontend_messages as f
 from elastic_daemon.wire import node_messages as n
 from elastic_daemon.wire import rank_messages as r
-from elastic_daemon.wire import transfer_messages as t
 from elastic_daemon.wire import zygote_messages as z
 from elastic_daemon.wire.codec import Decoder, InvalidMessage, encode
-from elastic_daemon.wire.copy_messages import KnownCopies
 
 PLACEMENT = Placement(3, {0: np.array([[0, 1]]), 2: np.array([[2, -1]])})
 LOADS = (SlotLoad(2, 0, 1, 0, -1, Source.HOST), SlotLoad(2, 0, 0, 2, 1, Source.PEER))
@@ -106,46 +105,44 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         z.ModelDigest("1f"),
         z.ZygoteError("--port: no", 2),
     ),
-    n.FromAgent: (
-        n.AgentHello("b", "0.1.0", ("cpu-0",), (n.RemoteRank(2, 7, (123,)),), "12-345", 4711),
-        n.AgentReady(z.ModelInfo("m", 16, 8), "1f", ("GPU-1",)),
+    a.FromAgent: (
+        a.AgentHello("b", "0.1.0", ("cpu-0",), (a.RunningRank(2, 7, (123,)),), "12-345", 4711),
+        a.AgentReady(z.ModelInfo("m", 16, 8), "1f", ("GPU-1",)),
         z.DownloadProgress("acme/model", 1, 2),
-        n.AgentFailed("no such model"),
-        n.RankForked(n.RemoteRank(2, 7, (123, 124))),
+        a.AgentFailed("no such model"),
+        n.RankForked(2, 7, (123, 124)),
+        p.Standstill(5, "no rank progresses", 0.0),
         n.RankForkFailed(2, 7, "no memory"),
-        n.RemoteRankExited(2, 7, "killed by SIGKILL"),
+        n.RankExited(2, 7, "killed by SIGKILL"),
         n.RankReaped(2, 7, "killed by SIGKILL"),
         n.EpochFenced(5),
         n.NodeGpus((p.GpuSeen("GPU-1", False, "xid 79"),)),
         n.NodeVerdict({"id": "5f-3", "gpu": "GPU-1", "act": True, "evidence": [{"count": 1}]}),
-        n.NodeWatchdogStatus("the watchdog exited with status 3", True),
-        n.AgentHeartbeat({7: "aGVsbG8="}),
-        n.AgentLeaving(30.0),
-        t.KvPortOpened("1f", "10.0.0.2", 4711),
-        t.KvTransferEnded("1f", 3, 4096),
+        a.NodeWatchdogStatus("the watchdog exited with status 3", True),
+        a.AgentHeartbeat({7: "aGVsbG8="}),
+        a.AgentLeaving(30.0),
+        n.KvPortOpened("1f", "10.0.0.2", 4711),
+        n.KvTransferEnded("1f", 3, 4096),
         p.CopiesListed(((0, 3),)),
         p.CopiesDropped(((0, 3),), 4096),
     ),
-    n.ToAgent: (
-        n.JoinConfig("12-345", z.Configure(("--model", "m"), 4, 6, 2, Device.CPU, 1)),
-        n.JoinRejected("another release", final=True),
-        n.StartRemoteRank(
-            z.ForkRank(2, 7, (0, 2), 4, 1, ("GPU-1",), "info", "c", "f", "s", "h", None, "ipc://i", "ipc://o"),
-            ("GPU-1",),
-        ),
-        n.KillRemoteRank(2, 7, dump_stacks=True),
+    a.ToAgent: (
+        a.JoinConfig("12-345", z.Configure(("--model", "m"), 4, 6, 2, Device.CPU, 1)),
+        a.JoinRejected("another release", final=True),
+        n.StartRank(2, 7, (0, 1, 2), 8, ("GPU-1",), "info", host_copies=True),
+        n.KillRank(2, 7, dump_stacks=True),
         n.WatchLifeline(2, 7, "/run/lifeline-7"),
         n.FenceEpoch(5),
         n.ReleaseGpu("GPU-1"),
-        n.JoinAccepted(),
-        t.ReceiveKv("1f", 7, 30.0),
-        t.SendKv("1f", 7, "10.0.0.2", 4711, 30.0),
+        a.JoinAccepted(),
+        n.ReceiveKv("1f", 7, 30.0),
+        n.SendKv("1f", 7, "10.0.0.2", 4711, 30.0),
         n.PrefetchCheckpoint(),
-        n.ShutdownStarted(4.5),
-        n.Shutdown(keep_ranks=True),
-        n.HeadHeartbeat("rank 2 is not active"),
-        n.LeaveRejected("too few ranks would remain"),
-        KnownCopies(needed=((0, 3),)),
+        a.ShutdownStarted(4.5),
+        a.Shutdown(keep_ranks=True),
+        a.HeadHeartbeat("rank 2 is not active"),
+        a.LeaveRejected("too few ranks would remain"),
+        n.KnownCopies(needed=((0, 3),)),
         ReplicatedState("config", "head", 1, 2, SNAPSHOT, {"GPU-1@b": "it failed to start"}),
     ),
 }

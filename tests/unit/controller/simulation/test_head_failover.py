@@ -2,6 +2,7 @@
 
 A deposed head may be dead, or may keep running unaware. Agents learn of the new one at different times, and a stale
 Service may still lead them to an old one. A head may die at any point, also between two messages or while it adopts.
+Nodes may be cut off for a while. Each head admits and drops them with the real roster.
 """
 
 from __future__ import annotations
@@ -11,29 +12,29 @@ import itertools
 import os
 import random
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.capacity.gpu_pool import GpuPool, gpu_node
+from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, GpuPool, node_of
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.controller.nodes.head_failover import (
-    Follower,
-    HeadInfo,
-    NodeReport,
-    ReplicatedState,
-    make_portable,
-    plan_adoption,
-)
+from elastic_daemon.controller.nodes import roster as r
+from elastic_daemon.controller.nodes.admission import Admission, JoinRequirements
+from elastic_daemon.controller.nodes.head_failover import Follower, HeadInfo, ReplicatedState, make_portable
+from elastic_daemon.controller.nodes.timeouts import ESSENTIAL_NODE_TIMEOUT_S, NodeTimeouts
 from elastic_daemon.controller.placement import initial, slots_per_rank
 from elastic_daemon.controller.policy import Policy
+from elastic_daemon.wire import node_messages as m
+from elastic_daemon.wire.zygote_messages import ModelInfo
 
 SCHEDULES = int(os.environ.get("SIM_SCHEDULES", "1000")) // 8
 EXPERTS = 6
-LAST_ELECTION_S, END_S = 12.0, 45.0
-ADOPTION_TIMEOUT_S = 3.0
+LAST_ELECTION_S, END_S = 12.0, 75.0
+POLL_S = 0.25
+MODEL = ModelInfo("model", EXPERTS, 3)
 
 
 @dataclass(eq=False)
@@ -53,97 +54,165 @@ class Agent:
     gpus: list[str]
     follower: Follower = field(default_factory=Follower)
     head: Head | None = None
+    connection: Connection | None = None
+    cut_off_until: float = 0.0
+    fence_word: int = 0
+    daemon_id: str = ""
     state: ReplicatedState | None = None
     ranks: dict[int, Rank] = field(default_factory=dict)
     obeyed_term: int = 0
 
 
+@dataclass(eq=False)
+class Connection:
+    head: Head
+    agent: Agent
+
+
 class Head:
+    """The supervisor's part: it feeds the roster and the controller, and delivers their output."""
+
     def __init__(self, world: World, term: int) -> None:
         self.world, self.info = world, HeadInfo(f"head{term}", "lease", term)
-        self.alive, self.controller = True, None
-        self.agents: dict[str, Agent] = {}
+        self.alive, self.controller, self.pending = True, None, []
+        self.roster, self.connections = r.Roster(), {}
+        self.roster.on_gpus(HEAD_NODE, ())
+        self.admission, self.timeouts = Admission(self.roster, "", ""), NodeTimeouts(self.roster, world.now)
+        self.admission.open(JoinRequirements(self.info.id, "config", MODEL, "files"), may_adopt=True)
         self.lineage, self.generation, self.revisions = self.info.id, 0, itertools.count()
-        self.state = None
-        self.nodes: dict[int, str] = {}  # by rank
+        self.state, self.lost_nodes = None, []
         self.messages_left = world.rng.randint(1, 40) if world.is_faulty and world.rng.random() < 0.3 else -1
+        self.starting = self.start()
+        world.later(POLL_S, self.poll)
 
-    def on_connect(self, agent: Agent) -> None:
-        self.agents[agent.name] = agent
-        if self.controller is not None:  # too late for the adoption
-            agent.ranks.clear()
-            agent.state = self.state
-            self.report_gpus()
-        elif len(self.agents) == 1:
-            self.world.later(ADOPTION_TIMEOUT_S, self.take_over)
-        if len(self.agents) == len(self.world.agents):
-            self.take_over()
-
-    def on_disconnect(self, agent: Agent) -> None:
-        if self.agents.pop(agent.name, None) and self.controller is not None:
-            live = self.controller.health_snapshot(self.world.now).ranks
-            lost = tuple((r.rank, r.incarnation) for r in live if self.nodes.get(r.rank) == agent.name)
-            self.dispatch(p.HostLost(lost, "silent"))
-            self.report_gpus()
-
-    def report_gpus(self) -> None:
-        self.dispatch(p.GpusSeen(tuple(p.GpuSeen(gpu, True) for a in self.agents.values() for gpu in a.gpus)))
-
-    def take_over(self) -> None:
-        if not self.alive or self.controller is not None:
+    def poll(self) -> None:
+        if not self.alive:
             return
-        world = self.world
-        agents = [agent for agent in self.agents.values() if agent.head is self]
-        reports = {
-            agent.name: NodeReport(agent.state, frozenset(rank.identity for rank in agent.ranks.values()))
-            for agent in agents
-            if agent.state and agent.ranks
-        }
-        adoption = plan_adoption(reports)
-        for agent in agents:
-            adopted = {i for i, node in adoption.ranks.items() if node == agent.name} if adoption else ()
-            agent.ranks = {number: rank for number, rank in agent.ranks.items() if rank.identity in adopted}
-        pool = GpuPool([gpu for agent in self.agents.values() for gpu in agent.gpus], 1, 0.1)
-        self.controller = Controller(world.policy, world.now, pool)
+        self.world.later(POLL_S, self.poll)
+        if self.controller is None:
+            return next(self.starting, None)
+        self.timeouts.check(self.world.now, self.controller.can_serve_without)
+        self.flush()
+
+    def wait(self, get_timeout_s):
+        started_at = self.world.now
+        while (timeout_s := get_timeout_s()) is not None and self.world.now < started_at + timeout_s:
+            yield
+
+    def start(self):
+        world, admission, policy = self.world, self.admission, self.world.policy
+        yield from self.wait(lambda: None if admission.has_capacity(policy.target) else END_S)
+        yield from self.wait(partial(admission.offer_timeout_s, policy.min_ranks))
+        adoption = admission.adopt_ranks()
+        self.flush()
+        yield from self.wait(partial(admission.rejoin_timeout_s, END_S))
+        self.controller = Controller(policy, world.now, GpuPool(self.roster.worker_gpus, 1, 0.1))
         if adoption is None:
-            return self.execute(self.controller.start(world.now))
-        self.lineage, self.generation = adoption.state.lineage, adoption.state.generation
-        self.nodes = {rank: node for (rank, _), node in adoption.ranks.items()}
-        snapshot = adoption.state.controller
-        self.execute(self.controller.restore(world.now, snapshot, adoption.ranks, FrontendState.READY, ()))
-        self.report_gpus()
-        for agent in agents:
-            for rank in agent.ranks.values():
-                if rank.built:
-                    world.report(agent, p.RankReady(*rank.identity, 1, (tuple(rank.experts),), rank.gpus[0]))
+            self.execute(self.controller.start(world.now))
+        else:
+            self.lineage, self.generation = adoption.state.lineage, adoption.state.generation
+            alive, snapshot = self.roster.take_reconnected(), adoption.state.controller
+            self.execute(self.controller.restore(world.now, snapshot, alive, FrontendState.READY, ()))
+        self.roster.publish_gpus()
+        self.flush()
+        for event in self.pending:
+            self.dispatch(event)
+
+    def on_connect(self, connection: Connection, application: r.Application) -> None:
+        refusal = self.admission.screen(application.node, "", "", self.world.now)
+        self.flush()
+        if refusal is not None:
+            return self.world.close(connection)
+        self.connections[application.node] = connection
+        self.admission.on_connect(application, self.world.now)
+        self.flush()
+
+    def on_message(self, connection: Connection, message) -> None:
+        name = connection.agent.name
+        if self.connections.get(name) is not connection:
+            return
+        self.timeouts.on_heard(name, self.world.now)
+        match message:
+            case "closed":
+                self.roster.drop(name, "disconnected")
+            case "configured":
+                self.admission.on_configured(name, MODEL, "files", ())
+            case m.EpochFenced(epoch):
+                self.roster.barrier.on_fenced(name, epoch)
+            case p.RankExited(rank, incarnation):
+                if self.roster.remove_rank(name, (rank, incarnation)):
+                    self.dispatch(message)
+            case _ if message != "heartbeat":
+                self.dispatch(message)
+        self.flush()
+
+    def flush(self) -> None:
+        for output in self.roster.flush():
+            match output:
+                case r.InviteNode(node) | r.KillUnknownRank(node):
+                    self.send(node, output)
+                case r.AcceptNode(node):
+                    if self.state is not None:
+                        self.send(node, self.state)
+                case r.DisconnectNode(node):
+                    self.lost_nodes.append(node)
+                    self.world.close(self.connections.pop(node))
+                case p.GpusSeen() if self.controller is None:
+                    pass  # the controller starts with the current list
+                case p.RecordEvent():
+                    assert output.name != "host_refused"
+                case _:
+                    self.dispatch(output)
+        for action in self.roster.barrier.release():
+            node = next((node.name for node in self.roster.workers for i in node.ranks if i[0] == action.rank), None)
+            if isinstance(action, p.Fence) and self.alive:
+                agents = (self.connections[node.name].agent for node in self.roster.workers if node.ranks)
+                assert all(agent.fence_word >= action.epoch for agent in agents if agent.head is self), "too early"
+            self.send(node, action)
 
     def dispatch(self, event) -> None:
-        if self.alive and self.controller is not None:
+        if self.controller is None:
+            self.pending.append(event)
+        elif self.alive:
             self.execute(self.controller.handle(event, self.world.now))
 
+    def dispatch_and_flush(self, event) -> None:
+        self.dispatch(event)
+        self.flush()
+
     def execute(self, actions) -> None:
+        roster = self.roster
         for action in actions:
             match action:
                 case p.SaveSnapshot(snapshot):
                     version = self.lineage, self.generation, next(self.revisions)
                     self.state = ReplicatedState("config", *version, make_portable(snapshot), {})
-                    for name in tuple(self.agents):
-                        self.send(name, self.state)
-                case p.StartRank():
-                    self.nodes[action.rank] = gpu_node(action.gpus[0])
-                    self.send(self.nodes[action.rank], action)
-                case p.KillRank() | p.Quiesce() | p.Fence() | p.Regroup() | p.Resume():
-                    self.send(self.nodes.get(action.rank), action)
+                    for node in roster.workers:
+                        if node.has_joined or node.ranks:
+                            self.send(node.name, self.state)
+                case p.StartRank(rank, incarnation) if (name := node_of(action.gpus)) not in roster.nodes:
+                    self.world.later(0.0, self.dispatch_and_flush, p.RankFailed(rank, incarnation, "lost", False))
+                case p.StartRank(rank, incarnation):
+                    roster.add_rank(name, (rank, incarnation))
+                    self.send(name, action)
+                case p.KillRank(rank, incarnation):
+                    self.send(roster.find_node((rank, incarnation)), action)
+                case p.Quiesce() | p.Fence() | p.Regroup() | p.Resume():
+                    if isinstance(action, p.Fence) and action.epoch > roster.barrier.epoch:
+                        roster.begin_fence(action.epoch)
+                        for node in roster.workers:
+                            self.send(node.name, m.FenceEpoch(action.epoch))
+                    roster.barrier.submit(action)
                 case p.StartFrontend():
-                    self.world.later(0.1, self.dispatch, p.FrontendReady())
+                    self.world.later(0.1, self.dispatch_and_flush, p.FrontendReady())
                 case p.Exit():
                     self.alive = False
 
     def send(self, node: str | None, message) -> None:
         self.messages_left -= self.world.now < LAST_ELECTION_S
         self.alive = self.alive and self.messages_left != 0
-        if self.alive and node in self.agents:
-            self.world.later(self.world.latency[node], self.world.deliver, self, self.agents[node], message)
+        if self.alive and (connection := self.connections.get(node)):
+            self.world.transmit(connection.agent, self.world.deliver, connection, message)
 
 
 class World:
@@ -152,7 +221,7 @@ class World:
         self.is_faulty, self.now, self.queue, self.sequence = is_faulty, 0.0, [], itertools.count()
         nodes, size = rng.randint(2, 3), rng.randint(1, 2)
         names = [f"node{index}" for index in range(nodes + (is_faulty and rng.random() < 0.5))]
-        self.agents = [Agent(name, [f"GPU-{name}{index}@{name}" for index in range(size)]) for name in names]
+        self.agents = [Agent(name, [f"GPU-{name}{index}" for index in range(size)]) for name in names]
         self.latency = {name: rng.uniform(0.001, 0.05) for name in names}  # constant, so that messages stay in order
         slots = slots_per_rank(EXPERTS, nodes * size, size)
         self.policy = Policy(nodes * size, EXPERTS, slots, restore=True, respread=False, start_timeout_s=5.0)
@@ -160,6 +229,7 @@ class World:
         self.refused_commands = 0
         for agent in self.agents:
             self.probe(agent)
+            self.send_heartbeat(agent)
 
     def later(self, delay_s, callback, *args) -> None:
         heapq.heappush(self.queue, (self.now + delay_s, next(self.sequence), callback, args))
@@ -170,7 +240,7 @@ class World:
             head = min(ticking, key=lambda head: head.controller.next_deadline(), default=None)
             if head is not None and head.controller.next_deadline() <= self.queue[0][0]:
                 self.now = max(self.now, head.controller.next_deadline())
-                head.dispatch(p.Tick())
+                head.dispatch_and_flush(p.Tick())
             else:
                 self.now, _, callback, args = heapq.heappop(self.queue)
                 callback(*args)
@@ -185,28 +255,64 @@ class World:
         head = self.rng.choice(self.heads) if self.rng.random() < 0.2 else self.heads[-1]
         responds = agent.head is not None and agent.head.alive and self.rng.random() < 0.9
         if head.alive and agent.follower.consider(head.info, head_responds=responds):
-            if agent.head is not None:
-                self.later(self.rng.uniform(0.0, 1.5), agent.head.on_disconnect, agent)
+            if agent.connection is not None:
+                self.report(agent, "closed")
             agent.head = head
-            head.on_connect(agent)
+            self.connect(agent)
 
-    def report(self, agent: Agent, event) -> None:
-        if agent.head.controller is not None:  # otherwise it learns the ranks' state when it takes over
-            self.later(self.latency[agent.name], agent.head.dispatch, event)
+    def transmit(self, agent: Agent, callback, *args) -> None:
+        """As with TCP, what is sent while a node is cut off arrives afterwards, in order."""
+        arrives_at = max(self.now, agent.cut_off_until) + self.latency[agent.name]
+        heapq.heappush(self.queue, (arrives_at, next(self.sequence), callback, args))
+
+    def cut_off(self, agent: Agent, seconds: float) -> None:
+        agent.cut_off_until = max(agent.cut_off_until, self.now + seconds)
+
+    def connect(self, agent: Agent) -> None:
+        agent.connection = connection = Connection(agent.head, agent)
+        ranks = {rank.identity: () for rank in agent.ranks.values()}
+        application = r.Application(agent.name, tuple(agent.gpus), agent.daemon_id, ranks, agent.state)
+        self.transmit(agent, lambda: connection.head.alive and connection.head.on_connect(connection, application))
+        for rank in agent.ranks.values():
+            if rank.built:
+                self.on_built(agent, rank)
+
+    def close(self, connection: Connection) -> None:
+        agent = connection.agent
+        self.transmit(agent, self.later, 0.2, lambda: agent.connection is connection and self.connect(agent))
+
+    def send_heartbeat(self, agent: Agent) -> None:
+        self.later(0.4, self.send_heartbeat, agent)
+        self.report(agent, "heartbeat")
+
+    def report(self, agent: Agent, message) -> None:
+        if (connection := agent.connection) is not None:
+            self.transmit(agent, lambda: connection.head.alive and connection.head.on_message(connection, message))
 
     def kill_any_rank(self) -> None:
         agent = self.rng.choice(self.agents)
         if agent.ranks:
             self.report(agent, p.RankExited(*agent.ranks.pop(self.rng.choice(list(agent.ranks))).identity, "killed"))
 
-    def deliver(self, head: Head, agent: Agent, message) -> None:
-        if head.info != agent.follower.head:  # the hub and the proxy check this id on every connection
+    def deliver(self, connection: Connection, message) -> None:
+        head, agent = connection.head, connection.agent
+        if connection is not agent.connection:  # an agent closes all connections to a head that it has left
             self.refused_commands += not isinstance(message, ReplicatedState)
             return
         assert head.info.term >= agent.obeyed_term, "obeys a deposed head"
         agent.obeyed_term = head.info.term
         if isinstance(message, ReplicatedState):
             agent.state = message
+        elif isinstance(message, r.InviteNode):
+            if agent.daemon_id != head.info.id and not (message.adopt and agent.ranks):
+                agent.ranks, agent.fence_word, agent.state = {}, 0, agent.state if message.adopt else None
+            agent.daemon_id = head.info.id
+            self.report(agent, "configured")
+        elif isinstance(message, r.KillUnknownRank):
+            agent.ranks = {number: rank for number, rank in agent.ranks.items() if rank.identity != message.identity}
+        elif isinstance(message, m.FenceEpoch):
+            agent.fence_word = max(agent.fence_word, message.epoch)
+            self.report(agent, m.EpochFenced(message.epoch))
         elif isinstance(message, p.StartRank):
             used = {gpu for rank in agent.ranks.values() for gpu in rank.gpus}
             assert used.isdisjoint(message.gpus) and message.rank not in agent.ranks, "two ranks in one place"
@@ -273,12 +379,32 @@ def test_the_last_head_serves_after_elections_among_other_faults(batch):
         for _ in range(world.rng.randint(0, 4)):
             world.later(at := world.rng.uniform(0.0, LAST_ELECTION_S), world.elect)
             world.later(max(0.0, at + world.rng.uniform(-1.0, 1.0)), world.kill_any_rank)
+        for _ in range(world.rng.randint(0, 2)):
+            at, agent = world.rng.uniform(0.0, LAST_ELECTION_S + 5.0), world.rng.choice(world.agents)
+            world.later(at, world.cut_off, agent, world.rng.choice((0.7, 3.0, 20.0)))
         world.later(LAST_ELECTION_S, world.elect)
         try:
             world.run_until(END_S)
             world.assert_last_head_serves()
         except AssertionError as error:
             raise AssertionError(f"seed {seed}, t={world.now:.3f}") from error
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "all_nodes", "are_lost"),
+    [(0.7, False, False), (3.0, False, True), (10.0, True, False), (ESSENTIAL_NODE_TIMEOUT_S + 2.0, True, True)],
+)
+def test_silent_nodes_are_dropped_only_if_that_helps_or_they_stay_silent(silent_s, all_nodes, are_lost):
+    for seed in range(max(1, SCHEDULES // 10)):
+        world = World(seed, is_faulty=False)
+        world.run_until(6.0)
+        ranks, silent = world.ranks, world.agents if all_nodes else world.agents[:1]
+        for agent in silent:
+            world.cut_off(agent, silent_s)
+        world.run_until(40.0)
+        world.assert_last_head_serves()
+        assert sorted(world.heads[0].lost_nodes) == [agent.name for agent in silent if are_lost], f"seed {seed}"
+        assert (world.ranks != ranks) is are_lost, f"seed {seed}"
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,6 @@ from elastic_daemon.controller.experts.respread import plan_respread
 from elastic_daemon.controller.placement import EMPTY, Placement, initial, slots_per_rank
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.wire.rank_messages import RankAction
 from tests.unit.controller.simulation.failover import Supervisors
 from tests.unit.controller.simulation.faults import HORIZON, Faults
 from tests.unit.controller.simulation.invariants import SERVING, InvariantChecker, Process
@@ -270,7 +269,7 @@ class World(InvariantChecker):
             process.mode, process.built = "parked", True
             self.send(process, p.RankReady(*process.identity, self.layers, process.frozen_expert_map, process.gpu))
 
-    def receive(self, process: Process, action: RankAction) -> None:
+    def receive(self, process: Process, action: p.RankAction) -> None:
         match action:
             case p.Quiesce():
                 self.on_quiesce(process, action)

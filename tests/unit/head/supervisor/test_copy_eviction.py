@@ -18,17 +18,18 @@ import pytest
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.controller.placement import Placement
-from elastic_daemon.head.supervisor.copy_eviction import HostCopyEvictor, classify_copies
+from elastic_daemon.head.supervisor.expert_sources import CopyClassifier, classify_copies
 from elastic_daemon.node.expert_copies.store import (
     CRITICAL_WATERMARKS,
     MAX_INTERVAL_S,
     MIN_INTERVAL_S,
+    CopyStore,
     directory_capacities,
     next_check_delay_s,
 )
 from elastic_daemon.node.resources import Capacity
 from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
-from elastic_daemon.wire.copy_messages import KnownCopies
+from elastic_daemon.wire.node_messages import KnownCopies
 
 UNIT, GB = 1000, 10**9
 PLACEMENT = Placement(20, {0: np.array([range(14)]), 1: np.array([range(6, 20)])})
@@ -46,7 +47,12 @@ class Host:
         for copy in self.known:
             self.runtime.expert_copy_path(*copy).write_bytes(bytes(UNIT))
         self.ranks, self.other_usage, self.dispatched = (0, 1), 0, []
-        self.evictor = HostCopyEvictor(self.runtime, self.view, self.dispatch)
+        self.store = CopyStore(self.runtime, self.dispatch)
+        self.classifier = CopyClassifier(self.view, lambda _node, known: self.store.update(known))
+
+    async def check(self):
+        await self.classifier.check()
+        await self.store.check()
 
     @property
     def free(self):
@@ -67,7 +73,7 @@ class Host:
         """Set the memory use of other processes, run three checks, and return the remaining copies."""
         self.other_usage, self.dispatched = other_usage, []
         for _ in range(3):
-            asyncio.run(self.evictor.check())
+            asyncio.run(self.check())
         assert self.known == self.runtime.list_expert_copies()
         return self.known
 
@@ -116,7 +122,7 @@ async def test_eviction_works_while_the_default_executor_is_busy(host):
     writing = loop.run_in_executor(None, written.wait)
     host.other_usage = 70
     try:
-        await asyncio.wait_for(host.evictor.check(), 10)
+        await asyncio.wait_for(host.check(), 10)
     finally:
         written.set()
         await writing
@@ -137,10 +143,10 @@ def test_copies_of_a_lost_rank_are_kept_for_the_repair():
 
 async def test_worker_nodes_hear_of_each_change_once(host):
     view, sent = PlacementView(1, PLACEMENT, (0, 1), {"b": [(0, 19)]}, {0: "", 1: "b"}), []
-    evictor = HostCopyEvictor(host.runtime, lambda: view, host.dispatch, lambda *message: sent.append(message))
+    classifier = CopyClassifier(lambda: view, lambda *message: sent.append(message))
     for _ in range(2):
-        await evictor.check()
-        await evictor.check()
+        await classifier.check()
+        await classifier.check()
         view = replace(view, host_copies={})
     assert sent == [("b", KnownCopies(((0, 19),))), ("b", KnownCopies())]
 

@@ -3,7 +3,7 @@
 import pickletools
 import subprocess
 import sys
-from dataclasses import make_dataclass
+from dataclasses import make_dataclass, replace
 from enum import Enum
 from typing import NamedTuple, get_args
 
@@ -15,12 +15,14 @@ from elastic_daemon.controller.protocol import SaveSnapshot
 from elastic_daemon.head.supervisor.fingerprint import INHERITED_STATE, MESSAGES, protocol_fingerprint
 from elastic_daemon.head.supervisor.stored_settings import StoredSettings
 from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot, load_snapshot, save_snapshot
+from elastic_daemon.node.kv_pool.manager import PoolSnapshot
+from elastic_daemon.node.kv_pool.sizing import Demand
+from elastic_daemon.node.node import NodeSnapshot
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
 from elastic_daemon.node.watchdog.gpus import GpuAllowList
-from elastic_daemon.node.watchdog.handler import HandlerSnapshot
-from elastic_daemon.node.watchdog.link import WatchdogSnapshot
+from elastic_daemon.node.watchdog.handler import GpuRecords
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.wire import node_messages, shim_messages
+from elastic_daemon.wire import agent_messages, shim_messages
 from elastic_daemon.wire.codec import wire_tag
 from elastic_daemon.wire.structure import describe_messages, describe_type
 
@@ -86,7 +88,7 @@ def test_messages_that_cross_versions_keep_the_tags_of_the_release():
     """These are exchanged before, or without, a comparison of fingerprints."""
     types = (
         *get_args(shim_messages.FromShim | shim_messages.ToShim),
-        *(node_messages.OpenConnection, node_messages.AgentHello, node_messages.JoinRejected),
+        *(agent_messages.OpenConnection, agent_messages.AgentHello, agent_messages.JoinRejected),
     )
     released = "LetGo Renew Circumstances Notify OnItsOwn Unfit Ended Open AgentHello Unwelcome"
     assert list(map(wire_tag, types)) == released.split()
@@ -107,18 +109,18 @@ def test_snapshot_round_trips_without_naming_our_classes():
         vllm={"overrides": {"a": [1, None]}},
     ).with_consumed_flags(frozenset({"--nnodes"}))
     stored = StoredSettings.from_settings(settings)
-    watchdog = WatchdogSnapshot(
-        ("GPU-a",), GpuAllowList("0,1", _allowed_ids={"GPU-a"}), HandlerSnapshot({"GPU-a": 1.5}, {})
-    )
+    gpus = GpuRecords(GpuAllowList("0,1", _allowed_ids={"GPU-a"}), ("GPU-a",), {"GPU-a": 1.5})
+    node = NodeSnapshot(gpus, PoolSnapshot(4096, Demand(4)))
     record = SharedRecord()
     assert load_snapshot(record) is None
 
-    save_snapshot(record, SupervisorSnapshot(controller, stored, watchdog, {"GPU-b": "failed"}, {}))
+    save_snapshot(record, SupervisorSnapshot(controller, stored, node, {"GPU-b": "failed"}, {}))
     loaded = load_snapshot(record)
 
     assert (loaded.controller, loaded.barred) == (controller, {"GPU-b": "failed"})
     restored = loaded.settings.restore()
     assert restored == settings and restored.model_fields_set == settings.model_fields_set
     assert list(map(type, dict(restored).values())) == list(map(type, dict(settings).values()))
-    assert (vars(loaded.watchdog.allowed), loaded.watchdog.handler) == (vars(watchdog.allowed), watchdog.handler)
+    assert vars(loaded.node.gpus.allowed) == vars(gpus.allowed)
+    assert replace(loaded.node, gpus=replace(loaded.node.gpus, allowed=gpus.allowed)) == node
     assert not [arg for _, arg, _ in pickletools.genops(record.read()) if str(arg).startswith("elastic_daemon.")]

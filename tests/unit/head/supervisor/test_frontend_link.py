@@ -9,6 +9,7 @@ from typing import cast
 import pytest
 from structlog.testing import capture_logs
 
+from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.head.supervisor import frontend_link
 from elastic_daemon.head.supervisor.frontend_link import FrontendLink, make_frontend_settings
 from elastic_daemon.settings.schema import Settings
@@ -36,12 +37,17 @@ class FakePeer:
 class RecordingLink(FrontendLink):
     def __init__(self) -> None:
         self.log = EventLog()
-        super().__init__(self.log, Metrics(), lambda event: None)
+        self.port_openings = []
+        settings, on_not_accepting = make_frontend_settings(Settings()), lambda: self.port_openings.append("open")
+        super().__init__(settings, self.log, Metrics(), RecoveryHistory(), lambda event: None, on_not_accepting)
         self.completed_reloads = 0
 
-    def connect(self) -> FrontendPeer:
+    def connect(self, *, acknowledge: bool = True) -> FrontendPeer:
         peer = cast(FrontendPeer, FakePeer())
         self.on_connect(peer)
+        assert sent(peer).pop(0) == self.settings
+        if acknowledge:
+            self.on_message(peer, SettingsApplied())
         return peer
 
     def reload(self) -> None:
@@ -80,8 +86,7 @@ async def test_exit_completes_the_reload_and_the_next_front_end_gets_the_setting
     link.reload()
     link.on_exit()
     assert link.completed_reloads == 1
-    second = link.connect()
-    assert sent(second) == [make_frontend_settings(Settings())]
+    second = link.connect(acknowledge=False)
     link.reload()
     link.on_message(first, SettingsApplied())
     link.on_message(second, SettingsApplied())
@@ -111,8 +116,8 @@ def test_refusal_reason_follows_the_current_front_end() -> None:
 
 
 def test_port_is_taken_over_only_when_the_current_front_end_has_left_it():
-    link, calls = RecordingLink(), []
-    link.on_not_accepting = lambda: calls.append("open")
+    link = RecordingLink()
+    calls = link.port_openings
     old, peer = link.connect(), link.connect()
     link.on_message(old, FrontendStats(0, {}, 0, None, (), accepting=False))
     link.on_message(peer, FrontendStats(1, {}, 0, "stop requested", ()))

@@ -54,12 +54,14 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     ("status", "ready"), [(Status.STARTING, False), (Status.DEGRADED, True), (Status.OK, True)], ids=str
 )
 def test_ready_only_when_serving(manager: socket.socket, status: Status, ready: bool) -> None:
-    SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env())).tick(FakeController(status, "doing"))
+    SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env()), lambda: None).tick(
+        FakeController(status, "doing")
+    )
     assert ("READY=1" in manager.recv(4096).decode().split("\n")) is ready
 
 
 async def test_startup_wait_extends_the_timeout_until_the_first_future(manager: socket.socket) -> None:
-    reporter = SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env()))
+    reporter = SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env()), lambda: None)
     first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     other: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     waiting = asyncio.create_task(reporter.wait_during_startup(first, other))
@@ -73,7 +75,7 @@ async def test_startup_wait_extends_the_timeout_until_the_first_future(manager: 
 
 
 async def test_startup_is_not_extended_beyond_start_timeout(manager: socket.socket) -> None:
-    reporter = SystemdReporter(Settings(start_timeout=1e-9), SystemdNotifier(NotifyConfig.pop_from_env()))
+    reporter = SystemdReporter(Settings(start_timeout=1e-9), SystemdNotifier(NotifyConfig.pop_from_env()), lambda: None)
     first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     asyncio.get_running_loop().call_later(0.05, first.set_result, None)
     await asyncio.wait_for(reporter.wait_during_startup(first), 5)
@@ -82,7 +84,7 @@ async def test_startup_is_not_extended_beyond_start_timeout(manager: socket.sock
 
 
 async def test_progress_is_shown_and_extends_the_timeout(manager: socket.socket, monkeypatch) -> None:
-    reporter = SystemdReporter(Settings(start_timeout=300), SystemdNotifier(NotifyConfig.pop_from_env()))
+    reporter = SystemdReporter(Settings(start_timeout=300), SystemdNotifier(NotifyConfig.pop_from_env()), lambda: None)
     monkeypatch.setattr(systemd, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 3600))
     reporter.report_progress("downloading a/b: 1.0 GB")
     first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -96,7 +98,7 @@ async def test_progress_is_shown_and_extends_the_timeout(manager: socket.socket,
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_reload_is_reported_from_start_to_end(manager: socket.socket, fails: bool) -> None:
-    reporter = SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env(), ready=True))
+    reporter = SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env(), ready=True), lambda: None)
     with contextlib.suppress(RuntimeError), reporter.reloading(lambda callback: callback()):
         assert manager.recv(4096).decode().startswith("RELOADING=1\n")
         with pytest.raises(BlockingIOError):
@@ -107,5 +109,5 @@ def test_reload_is_reported_from_start_to_end(manager: socket.socket, fails: boo
 
 
 def test_stop_extends_the_timeout_by_drain_and_exit(manager: socket.socket) -> None:
-    SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env())).notify_stopping(100.0)
+    SystemdReporter(Settings(), SystemdNotifier(NotifyConfig.pop_from_env()), lambda: None).notify_stopping(100.0)
     assert manager.recv(4096).decode().split("\n") == ["STOPPING=1", "EXTEND_TIMEOUT_USEC=120000000"]

@@ -3,14 +3,13 @@
 import asyncio
 import errno
 import threading
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 from structlog.testing import capture_logs
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.head.supervisor import state_writer
-from elastic_daemon.head.supervisor.process import Supervisor
 from elastic_daemon.head.supervisor.state_writer import StateWriter
 from elastic_daemon.node.runtime import state_files
 from elastic_daemon.node.runtime.state_files import load_barred, load_target
@@ -55,8 +54,8 @@ def settings(sources):
 
 
 @pytest.fixture
-async def supervisor(settings, sources):
-    return Supervisor(settings, sources)
+async def supervisor(settings, supervisors):
+    return supervisors.make(state_dir=settings.state_dir, runtime_dir=settings.runtime_dir)
 
 
 async def wait_until(condition):
@@ -75,12 +74,10 @@ async def test_daemons_sharing_a_state_dir_merge_their_changes(settings):
 
 
 async def test_newest_values_are_written_once_the_disk_has_space(disk, settings, supervisor):
-    retrying = asyncio.create_task(
-        next(job for name, job in supervisor._background_jobs("") if name == "state_writer")()
-    )
+    retrying = asyncio.create_task(next(job for name, job in supervisor._background_jobs() if name == "state_writer")())
     with capture_logs() as logs:
         for action in (p.StoreTarget(3), p.StoreBarred({"GPU-1": "why"}), p.StoreTarget(5)):
-            await supervisor._state_writer.store(action)
+            await supervisor._persistence.writer.store(action)
         await wait_until(lambda: disk.refused > 20)
         assert [entry["event"] for entry in logs] == [
             "target_not_stored",
@@ -110,19 +107,20 @@ async def test_cancelled_retry_cannot_overwrite_a_newer_value(disk, settings):
 
 
 async def test_upgrade_retries_pending_writes(disk, settings, supervisor):
-    supervisor._snapshot_record, supervisor._master = Mock(), AsyncMock()
-    await supervisor._state_writer.store(p.StoreBarred({"GPU-1": "why"}))
-    await supervisor.upgrade()
+    supervisor._persistence._record.write(b"a snapshot")
+    supervisor.links.master.upgrade = AsyncMock()
+    await supervisor._persistence.writer.store(p.StoreBarred({"GPU-1": "why"}))
+    await supervisor.plane.upgrade()
     await wait_until(lambda: disk.refused == 2)
     disk.full = False
-    await supervisor.upgrade()
+    await supervisor.plane.upgrade()
     await wait_until(lambda: load_barred(settings) == {"GPU-1": "why"})
 
 
 @pytest.mark.parametrize("full", [True, False])
 async def test_shutdown_retries_exactly_once(disk, settings, supervisor, full):
-    supervisor._processes = AsyncMock()
-    await supervisor._state_writer.store(p.StoreTarget(3))
+    supervisor.links.head_node.close = AsyncMock()
+    await supervisor._persistence.writer.store(p.StoreTarget(3))
     disk.full = full
     await supervisor._clean_up()
     assert (load_target(settings), disk.refused) == ((None, 2) if full else (3, 1))

@@ -12,17 +12,13 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.head.supervisor.process import Supervisor
-from elastic_daemon.settings.schema import Settings
-from elastic_daemon.settings.sources import SettingsSources
+from tests.unit.head.supervisor.harness import make_supervisors, start_recording
 from watchdog.policy.signals import load_signal_table
 from watchdog.service import WatchdogService, WatchdogSettings
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
@@ -99,44 +95,20 @@ class Blocker:
         self.blocked = started, time.monotonic()
 
 
-class BusyController:
-    """A serving controller whose next deadline is always imminent."""
-
-    status, reason, placement = Status.OK, "", None
-
-    def describe(self) -> str:
-        return "serving"
-
-    def next_deadline(self) -> float:
-        return time.monotonic() + 0.02
-
-
-class LoopOnlySupervisor(Supervisor):
-    def __init__(self, blocker: Blocker) -> None:
-        super().__init__(Settings(), SettingsSources({}, {}))
-        self.port = 8000
-        self._systemd.notifier = SystemdNotifier(NotifyConfig.pop_from_env())
-        self._controller = cast(Controller, BusyController())
-        self._processes = SimpleNamespace(rank_pids={})
-        self._blocker = blocker
-
-    def _check_liveness(self, now: float) -> None:
-        """There is no terminal, node or front end to check."""
-
-    def dispatch_event(self, event: p.Event, at: float | None = None) -> None:
-        assert isinstance(event, p.Tick | p.Stalled)
-        if isinstance(event, p.Tick):
-            self._blocker()
-
-
 @asynccontextmanager
-async def supervisor(blocker: Blocker, _: Path) -> AsyncIterator[None]:
-    instance = LoopOnlySupervisor(blocker)
-    instance._exit = asyncio.get_running_loop().create_future()
-    task = asyncio.create_task(instance._control_loop())
-    yield
-    instance._exit.set_result(p.Exit(0, "the test is over"))
-    await asyncio.wait_for(task, 5)
+async def supervisor(blocker: Blocker, directory: Path) -> AsyncIterator[None]:
+    """Run the control loop of a serving controller whose next deadline is always imminent."""
+    with make_supervisors(directory) as supervisors:
+        instance = supervisors.make()
+        instance.links.systemd._notifier = SystemdNotifier(NotifyConfig.pop_from_env())
+        start_recording(instance, lambda event: isinstance(event, p.Tick) and blocker())
+        controller = instance.links.loop.controller
+        controller.configure_mock(status=Status.OK, reason="", describe=lambda: "serving")
+        controller.next_deadline, controller.frontend.is_ready = lambda: time.monotonic() + 0.02, False
+        task = asyncio.create_task(instance.links.loop.run(instance._poll, instance._extend_compile_deadlines))
+        yield
+        instance.links.loop.finish(p.Exit(0, "the test is over"))
+        await asyncio.wait_for(task, 5)
 
 
 @asynccontextmanager

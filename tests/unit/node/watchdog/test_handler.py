@@ -13,40 +13,14 @@ import pytest
 from fastapi import FastAPI
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.capacity.gpu_pool import REASON_NOT_LISTED
+from elastic_daemon.controller.membership import Status
 from elastic_daemon.node.watchdog.gpus import GpuAllowList, ListedGpu
-from elastic_daemon.node.watchdog.handler import SupervisorWatchdogHandler
+from elastic_daemon.node.watchdog.reports import GpusBody
 from elastic_daemon.node.watchdog.routes import build_watchdog_app
-from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.telemetry.metrics import Metrics
-from tests.unit.controller.test_health import SNAPSHOT, view
+from tests.unit.controller.test_health import view
+from tests.unit.node.watchdog.fake_supervisor import FakeSupervisor, verdict_body
 from watchdog.bindings import Binding, parse_bindings
-
-
-class FakeSupervisor:
-    """A supervisor with three ranks, the third of which is excluded."""
-
-    def __init__(self) -> None:
-        self.events, self.metrics = EventLog(), Metrics()
-        ranks = (
-            p.RankHealth(0, RankState.ACTIVE, 0.0, None, 1, ("GPU-a",)),
-            p.RankHealth(1, RankState.SUSPECT, 0.0, "slow", 5, ("GPU-b",)),
-            p.RankHealth(2, RankState.EXCLUDED, 0.0, "gone", 3, ("GPU-c",)),
-        )
-        self.health: p.HealthSnapshot | None = dataclasses.replace(SNAPSHOT, ranks=ranks)
-        self.rank_pids = {(0, 1): (4711,), (1, 5): (4712,)}
-        self.min_ranks = 2
-        self.dispatched: list[p.Event] = []
-        self.cleared: list[int] = []
-
-    def snapshot(self) -> p.HealthSnapshot | None:
-        return self.health
-
-    def dispatch_event(self, event: p.Event) -> None:
-        self.dispatched.append(event)
-
-    def clear_suspicion(self, incarnation: int) -> None:
-        self.cleared.append(incarnation)
 
 
 @pytest.fixture
@@ -56,21 +30,11 @@ def supervisor() -> FakeSupervisor:
 
 @pytest.fixture
 async def client(supervisor: FakeSupervisor, tmp_path: Path) -> AsyncIterator[httpx.AsyncClient]:
-    handler = SupervisorWatchdogHandler(supervisor, tmp_path)
+    handler = supervisor.make_handler(tmp_path)
     async with httpx.AsyncClient(
         transport=httpx.ASGITransport(build_watchdog_app(FastAPI(), handler)), base_url="http://daemon"
     ) as client:
         yield client
-
-
-def verdict_body(**changes: Any) -> dict[str, Any]:
-    now = time.time()
-    verdict = {
-        "id": "5f0c-1", "gpu": "GPU-b", "epoch": 7, "verdict": "exclude", "signal": "xid:79",
-        "reason": "GPU has fallen off the bus", "act": True, "held": None, "at": now - 0.2,
-        "evidence": [{"signal": "xid:79", "first": now - 0.2, "last": now - 0.2, "count": 1}],
-    }  # fmt: skip
-    return {name: value for name, value in {**verdict, **changes}.items() if value is not ...}
 
 
 async def put(client: httpx.AsyncClient, **changes: Any) -> httpx.Response:
@@ -97,12 +61,10 @@ async def test_bindings_before_the_engine_is_configured(client: httpx.AsyncClien
 
 
 async def test_release_appears_in_bindings_with_its_time(supervisor: FakeSupervisor, tmp_path: Path) -> None:
-    handler = SupervisorWatchdogHandler(supervisor, tmp_path)
+    handler = supervisor.make_handler(tmp_path)
     before = time.time()
     handler.release_gpu("GPU-b")
     assert before <= parse_bindings(handler.bindings()).released["GPU-b"] <= time.time()
-    assert [event["gpu"] for event in supervisor.events.since(0)] == ["GPU-b"]
-    assert supervisor.dispatched == [p.GpuReleased("GPU-b")]
     first = handler.bindings()["released"]["GPU-b"]
     handler.release_gpu("GPU-b")
     assert handler.bindings()["released"]["GPU-b"] > first, "a second release clears later failures too"
@@ -261,7 +223,7 @@ async def test_gpu_list_is_dispatched(client: httpx.AsyncClient, supervisor: Fak
         p.GpusSeen(
             (p.GpuSeen("GPU-a", True), p.GpuSeen("GPU-b", False, "xid 79: gone"), p.GpuSeen("GPU-c", True, "hot"))
         ),
-        p.GpusSeen(()),
+        p.GpusSeen(tuple(p.GpuSeen(gpu["uuid"], False, REASON_NOT_LISTED) for gpu in GPUS)),
     ]
 
 
@@ -288,18 +250,26 @@ async def test_invalid_gpu_lists_are_rejected(
     assert not supervisor.dispatched
 
 
-async def test_gpu_list_is_rejected_before_the_engine_is_configured(
-    client: httpx.AsyncClient, supervisor: FakeSupervisor
-) -> None:
-    supervisor.health = None
-    assert (await client.put("/watchdog/gpus", json={"gpus": GPUS})).status_code == 503
+async def test_gpu_list_is_rejected_before_the_node_has_started(supervisor: FakeSupervisor, tmp_path: Path) -> None:
+    app = build_watchdog_app(FastAPI(), supervisor.make_handler(tmp_path, started=False))
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
+        assert (await client.put("/watchdog/gpus", json={"gpus": GPUS})).status_code == 503
     assert not supervisor.dispatched
+
+
+def test_vanished_gpu_stays_listed_as_unfit_until_another_replaces_it(supervisor, tmp_path):
+    handler = supervisor.make_handler(tmp_path)
+    handler.gpus.initial = "GPU-a", "GPU-b"
+    for listed in ("a", "a", "ac"):
+        handler.on_gpus(GpusBody(gpus=[{"uuid": f"GPU-{name}", "fit": True, "verdict": "ok"} for name in listed]))
+    seen = [{gpu.uuid[-1]: gpu.fit for gpu in event.gpus} for event in supervisor.dispatched]
+    assert seen == [{"a": True, "b": False}] * 2 + [{"a": True, "c": True}]
 
 
 async def test_foreign_gpus_are_filtered_and_reported_once(supervisor: FakeSupervisor, tmp_path: Path) -> None:
     allowed = GpuAllowList("0")
     assert allowed.initialize([ListedGpu(0, "GPU-a", "slot-0"), ListedGpu(1, "GPU-b", "slot-1")]) == ("GPU-a",)
-    app = build_watchdog_app(FastAPI(), SupervisorWatchdogHandler(supervisor, tmp_path, allowed))
+    app = build_watchdog_app(FastAPI(), supervisor.make_handler(tmp_path, allowed))
     rows = [{**gpu, "slot": f"slot-{index}"} for index, gpu in enumerate(GPUS)]
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
         for _ in range(2):

@@ -8,8 +8,8 @@ import time
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.node.watchdog.handler import SupervisorWatchdogHandler, VerdictBody
-from tests.unit.node.watchdog.test_handler import FakeSupervisor, verdict_body
+from elastic_daemon.node.watchdog.reports import VerdictBody
+from tests.unit.node.watchdog.fake_supervisor import FakeSupervisor, verdict_body
 from tests.unit.watchdog.policy.trackers import OK_READING, TABLE
 from watchdog.bindings import parse_bindings
 from watchdog.policy.fitness import assess_fitness
@@ -31,7 +31,7 @@ def supervisor():
 
 @pytest.fixture
 def handler(supervisor, tmp_path):
-    return SupervisorWatchdogHandler(supervisor, tmp_path)
+    return supervisor.make_handler(tmp_path)
 
 
 class WatchdogRun:
@@ -107,7 +107,10 @@ def test_node_wide_condition_does_not_keep_gpu_out_forever(tmp_path, handler):
 @pytest.mark.parametrize("from_agent", [False, True])
 def test_earlier_verdicts_of_this_node_are_retracted_once(tmp_path, handler, supervisor, target, from_agent):
     verdict = VerdictBody.model_validate(verdict_body(verdict="suspect", act=False, **target))
-    handler.on_verdict(verdict, from_agent=from_agent)
+    if from_agent:
+        supervisor.verdicts.on_verdict("b", verdict.model_dump(mode="json"))
+    else:
+        handler.on_verdict(verdict)
     WatchdogRun(tmp_path, handler).run(5)
     retracted = [] if from_agent else [(verdict.subject, p.VerdictKind.OK)]
     assert [(event.subject, event.verdict) for event in supervisor.dispatched[1:]] == retracted

@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Awaitable, Callable
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -15,12 +16,14 @@ from typing import Any
 
 import pytest
 
-from elastic_daemon.node.processes.children import ChildProcesses
 from elastic_daemon.node.processes.exit_detection import acquire_lifeline
+from elastic_daemon.node.ranks import RankProcesses
+from elastic_daemon.wire.node_messages import RankExited, RankReaped
 
 pytestmark = pytest.mark.long
 
 IDENTITY = (2, 7)
+EXIT_REPORTS = [RankExited(*IDENTITY, None), RankReaped(*IDENTITY, "killed")]
 NO_PID = 1 << 30
 """An unused pid, whose exit reason is unknown."""
 
@@ -51,18 +54,16 @@ class FakeZygote:
 
 
 async def _with_rank(
-    check: Callable[[ChildProcesses, FakeZygote, list[Any]], Awaitable[None]], worker_pids: tuple[int, ...] = ()
+    check: Callable[[RankProcesses, FakeZygote, list[Any]], Awaitable[None]], worker_pids: tuple[int, ...] = ()
 ) -> None:
     exits: list[Any] = []
     zygote, running = FakeZygote(worker_pids), set[asyncio.Task[None]]()
     tasks: Any = SimpleNamespace(spawn=lambda work: running.add(asyncio.create_task(work)))
     events: Any = SimpleNamespace(record=lambda *_: None)
     client: Any = zygote
-    processes = ChildProcesses(
-        client, tasks, events, lambda *report: exits.append(report), lambda: None, lambda _: None
-    )
+    processes = RankProcesses(client, tasks, events, exits.append)
     request: Any = SimpleNamespace(rank=IDENTITY[0], incarnation=IDENTITY[1])
-    await processes.fork_rank(request)
+    await processes.fork(request)
     await check(processes, zygote, exits)
 
 
@@ -82,15 +83,17 @@ def _start_holder(path: Path) -> BaseProcess:
 
 
 def test_lifeline_reports_exit_once(tmp_path: Path) -> None:
-    async def check(processes: ChildProcesses, zygote: FakeZygote, exits: list[Any]) -> None:
-        processes.watch_lifeline(IDENTITY, str(tmp_path / "lifeline"))
+    async def check(processes: RankProcesses, zygote: FakeZygote, exits: list[Any]) -> None:
+        for _supervisor in range(2):
+            processes.watch_lifeline(IDENTITY, str(tmp_path / "lifeline"))
+        assert [thread.name for thread in threading.enumerate()].count("lifeline") == 1
         holder.kill()
         await _wait_until(lambda: bool(exits))
-        assert processes.rank_pids == {IDENTITY: (NO_PID,)}, "it is dying, but not yet gone"
+        assert processes.pids == {IDENTITY: (NO_PID,)}, "it is dying, but not yet gone"
         zygote.exit_child()
         await zygote.reaped.wait()
-        assert exits == [(IDENTITY, None)]
-        assert processes.rank_pids == {}
+        assert exits == EXIT_REPORTS
+        assert processes.pids == {}
 
     holder = _start_holder(tmp_path / "lifeline")
     asyncio.run(_with_rank(check))
@@ -104,7 +107,7 @@ def test_dying_rank_gets_lowest_priority(tmp_path: Path) -> None:
         assert len(threads) > 1
         return {os.getpriority(os.PRIO_PROCESS, int(thread)) for thread in threads}
 
-    async def check(processes: ChildProcesses, _: FakeZygote, exits: list[Any]) -> None:
+    async def check(processes: RankProcesses, _: FakeZygote, exits: list[Any]) -> None:
         processes.watch_lifeline(IDENTITY, str(tmp_path / "lifeline"))
         assert niceness() == {os.getpriority(os.PRIO_PROCESS, 0)}
         holder.kill()
@@ -123,25 +126,25 @@ def test_dying_rank_gets_lowest_priority(tmp_path: Path) -> None:
 
 
 def test_exit_is_reported_without_lifeline(tmp_path: Path) -> None:
-    async def check(processes: ChildProcesses, zygote: FakeZygote, exits: list[Any]) -> None:
+    async def check(processes: RankProcesses, zygote: FakeZygote, exits: list[Any]) -> None:
         processes.watch_lifeline(IDENTITY, str(tmp_path / "missing"))
         assert exits == []
         zygote.exit_child()
         await zygote.reaped.wait()
-        assert exits == [(IDENTITY, None)]
+        assert exits == EXIT_REPORTS
 
     asyncio.run(_with_rank(check))
 
 
 def test_late_lifeline_does_not_report_again(tmp_path: Path) -> None:
-    async def check(processes: ChildProcesses, zygote: FakeZygote, exits: list[Any]) -> None:
+    async def check(processes: RankProcesses, zygote: FakeZygote, exits: list[Any]) -> None:
         processes.watch_lifeline(IDENTITY, str(tmp_path / "lifeline"))
         zygote.exit_child()
         await zygote.reaped.wait()
         holder.kill()
         holder.join()
         await asyncio.sleep(0.2)
-        assert exits == [(IDENTITY, None)]
+        assert exits == EXIT_REPORTS
 
     holder = _start_holder(tmp_path / "lifeline")
     asyncio.run(_with_rank(check))

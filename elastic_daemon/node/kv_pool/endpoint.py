@@ -1,4 +1,4 @@
-"""Transfers of KV blocks between nodes, before the requests of a departing rank move.
+"""One node's end of a transfer of KV blocks to another node, before the requests of a departing rank move.
 
 The blocks take a connection of their own between the two nodes, like collectives, because the hub relays the steps'
 outputs and the fences. Each end runs in a thread, which holds the GIL only between system calls.
@@ -7,7 +7,6 @@ outputs and the fences. Each end runs in a thread, which holds the GIL only betw
 from __future__ import annotations
 
 import contextlib
-import secrets
 import socket
 import ssl
 import time
@@ -16,19 +15,16 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from elastic_daemon.cluster.rank_proxy import CONNECT_TIMEOUT_S
-from elastic_daemon.cluster.tls import load_client_context, load_server_context
 from elastic_daemon.concurrency import run_in_daemon_thread
-from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.handshakes import HandshakeListener
 from elastic_daemon.node.kv_pool.directory import affordable_bytes, segment_path
 from elastic_daemon.node.kv_pool.segment import Segment
 from elastic_daemon.node.kv_pool.transfer import Stream, receive_blocks, send_blocks
 from elastic_daemon.node.runtime.directory import RuntimePaths
-from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.wire.node_messages import OPEN_ACK
-from elastic_daemon.wire.transfer_messages import KvPortOpened, KvTransferEnded, ReceiveKv, SendKv
+from elastic_daemon.wire.agent_messages import OPEN_ACK
+from elastic_daemon.wire.node_messages import KvPortOpened, KvTransferEnded, ReceiveKv, SendKv
+from elastic_daemon.wire.tls import CONNECT_TIMEOUT_S, load_client_context, load_server_context
 
 
 class KvEndpoint:
@@ -109,37 +105,3 @@ def _accept_node(listener: HandshakeListener[None], deadline: float) -> socket.s
 
 def _describe(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
-
-
-class KvTransferCoordinator:
-    """Runs the controller's `TransferKv` in the supervisor. The controller's deadline covers a node that is silent."""
-
-    def __init__(
-        self, send: Callable[[str, ReceiveKv | SendKv], None], events: EventLog, dispatch: Callable[[p.Event], None]
-    ) -> None:
-        self._send = send
-        self._events = events
-        self._dispatch = dispatch
-        self._running: dict[str, tuple[p.TransferKv, float]] = {}  # with its start, by id
-
-    def start(self, action: p.TransferKv) -> None:
-        self._running = {key: value for key, value in self._running.items() if value[0].rank != action.rank}
-        transfer = secrets.token_hex(8)  # not a counter: a node may still report to the previous supervisor
-        self._running[transfer] = action, time.monotonic()
-        self._send(action.destination, ReceiveKv(transfer, action.incarnation, action.timeout_s))
-
-    def on_report(self, report: KvPortOpened | KvTransferEnded) -> None:
-        if report.transfer not in self._running:
-            return
-        action, started_at = self._running[report.transfer]
-        elapsed_s = time.monotonic() - started_at
-        if isinstance(report, KvPortOpened):
-            remaining_s = action.timeout_s - elapsed_s
-            command = SendKv(report.transfer, action.incarnation, report.address, report.port, remaining_s)
-            return self._send(action.source, command)
-        del self._running[report.transfer]
-        rank = {"rank": action.rank, "incarnation": action.incarnation}
-        nodes = {"source": action.source, "destination": action.destination}
-        result = {"blocks": report.blocks, "bytes": report.size, "seconds": round(elapsed_s, 3), "error": report.error}
-        self._events.record("kv_transferred", {**rank, **nodes, **result})
-        self._dispatch(p.KvTransferred(action.rank, action.incarnation))

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.nodes import FenceBarrier
+from elastic_daemon.controller.nodes.fence_barrier import FenceBarrier
 
 NODES = ("b", "c")
 
@@ -14,7 +14,8 @@ NODES = ("b", "c")
 def test_single_node_releases_at_once() -> None:
     barrier = FenceBarrier()
     barrier.begin(2, ())
-    assert barrier.submit(p.Fence(0, 2)) == (p.Fence(0, 2),)
+    barrier.submit(p.Fence(0, 2))
+    assert barrier.release() == (p.Fence(0, 2),)
 
 
 @given(
@@ -36,8 +37,8 @@ def test_actions_are_released_only_after_all_nodes_have_fenced(steps: list[tuple
     submitted: list[p.Fence] = []
     released: list[p.Fence] = []
 
-    def release(actions: tuple[object, ...]) -> None:
-        for action in actions:
+    def release() -> None:
+        for action in barrier.release():
             assert isinstance(action, p.Fence)
             assert all(fenced[node] >= action.epoch for node in alive)
             released.append(action)
@@ -49,16 +50,20 @@ def test_actions_are_released_only_after_all_nodes_have_fenced(steps: list[tuple
             for member in alive:
                 unacked[member].append(epoch)
             submitted.append(p.Fence(0, epoch))
-            release(barrier.submit(submitted[-1]))
+            barrier.submit(submitted[-1])
+            release()
         elif step == "ack" and unacked[node]:
             acked = unacked[node].pop(0)
             fenced[node] = max(fenced[node], acked)
-            release(barrier.on_fenced(node, acked))
+            barrier.on_fenced(node, acked)
+            release()
         elif step == "lose":
             alive.discard(node)
-            release(barrier.on_node_lost(node))
+            barrier.on_node_lost(node)
+            release()
     for node in alive:
         for acked in unacked[node]:
             fenced[node] = acked
-            release(barrier.on_fenced(node, acked))
+            barrier.on_fenced(node, acked)
+            release()
     assert released == submitted

@@ -1,4 +1,4 @@
-"""Tells each node which of its host copies of experts to evict first, and runs the head node's eviction."""
+"""Tells the nodes which sources of experts a repair may need: their host copies, and the checkpoint."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ from collections.abc import Callable
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import PlacementView
-from elastic_daemon.node.expert_copies.store import CopyStore
-from elastic_daemon.node.runtime.directory import RuntimePaths
-from elastic_daemon.wire.copy_messages import KnownCopies
+from elastic_daemon.head.supervisor.systemd import SERVING_STATUSES
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.wire.node_messages import KnownCopies, PrefetchCheckpoint
 from watchdog.system.threads import CallerRunsExecutor
+
+CLASSIFY_INTERVAL_S = 0.25
+PREFETCH_INTERVAL_S = 600.0
+PREFETCH_POLL_INTERVAL_S = 1.0
 
 
 def classify_copies(view: PlacementView) -> dict[str, KnownCopies]:
@@ -33,17 +37,10 @@ def classify_copies(view: PlacementView) -> dict[str, KnownCopies]:
     return by_node
 
 
-class HostCopyEvictor:
-    """Keeps the `CopyStore` of each node up to date. `send` sends a message to the named worker node."""
+class CopyClassifier:
+    """Tells each node which of its host copies to evict first. `send` sends a command to the named node."""
 
-    def __init__(
-        self,
-        runtime: RuntimePaths,
-        placement: Callable[[], PlacementView | None],
-        dispatch: Callable[[p.Event], None],
-        send: Callable[[str, KnownCopies], None] = lambda _node, _known: None,
-    ) -> None:
-        self._store = CopyStore(runtime, dispatch)
+    def __init__(self, placement: Callable[[], PlacementView | None], send: Callable[[str, KnownCopies], None]) -> None:
         self._placement = placement
         self._send = send
         self._classified: PlacementView | None = None
@@ -51,17 +48,34 @@ class HostCopyEvictor:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(await self.check())
+            await self.check()
+            await asyncio.sleep(CLASSIFY_INTERVAL_S)
 
-    async def check(self) -> float:
-        """Publish any change, evict local copies if memory is low, and return the seconds until the next check."""
+    async def check(self) -> None:
         if (view := self._placement()) is not None and not view.is_same(self._classified):
             by_node = await asyncio.get_running_loop().run_in_executor(self._executor, classify_copies, view)
             emptied = dict.fromkeys(self._classified.host_copies if self._classified else (), KnownCopies())
             self._classified = view
             for node, known in (emptied | by_node).items():
-                if node:
-                    self._send(node, known)
-                else:
-                    self._store.update(known)
-        return await self._store.check()
+                self._send(node, known)
+
+
+def needs_cached_checkpoint(settings: Settings, health: p.HealthSnapshot | None) -> bool:
+    """Return False while starting or recovering ranks need the disk, or if a recovery would not read it."""
+    if health is None or health.status not in SERVING_STATUSES:
+        return False
+    # Copies are lost with their node, so a multi-node group can always need the checkpoint.
+    return settings.hosts_listen is not None or not (settings.host_copies_for_peers and health.expert_safety)
+
+
+async def keep_checkpoint_cached(
+    is_needed: Callable[[], bool],
+    broadcast: Callable[[PrefetchCheckpoint], None],
+    interval_s: float = PREFETCH_INTERVAL_S,
+) -> None:
+    """Have all nodes prefetch the checkpoint periodically, until cancelled."""
+    while True:
+        while not is_needed():
+            await asyncio.sleep(min(PREFETCH_POLL_INTERVAL_S, interval_s))
+        broadcast(PrefetchCheckpoint())
+        await asyncio.sleep(interval_s)

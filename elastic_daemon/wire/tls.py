@@ -7,6 +7,8 @@ from pathlib import Path
 
 from elastic_daemon.errors import ConfigError
 
+CONNECT_TIMEOUT_S = 3.0  # for three round trips; a slower node would also respond to fences too late
+
 KEYGEN_COMMAND = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 3650 -subj /CN=elastic-daemon "
     "-keyout hosts.pem -out hosts.crt && cat hosts.crt >> hosts.pem"

@@ -1,0 +1,112 @@
+"""The supervisor as the control routes see it: its health, and what operators can ask of it."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import Any
+
+from elastic_daemon.api.operation_tracker import OperationTracker
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.health_report import HealthView, PlacementView
+from elastic_daemon.errors import StartError
+from elastic_daemon.head.supervisor.fingerprint import protocol_fingerprint
+from elastic_daemon.head.supervisor.head_node import describe_watchdog
+from elastic_daemon.head.supervisor.links import Links
+from elastic_daemon.head.supervisor.persistence import Persistence
+from elastic_daemon.head.supervisor.restart_gate import RestartGate
+from elastic_daemon.node.watchdog.process import read_known_gpus
+from elastic_daemon.settings.schema import WatchdogMode
+from elastic_daemon.wire.master_messages import SteppedDown, UpgradeRejected
+from watchdog.gpu_names import resolve_gpu_uuid
+
+RELAY_WAIT_S = 30.0
+"""How long an upgrade waits for the requests that pass through this supervisor after a restart of the front end."""
+
+
+class SupervisorControlPlane:
+    def __init__(self, links: Links, persistence: Persistence, restart_gate: RestartGate, url: str) -> None:
+        self._links, self._persistence, self._restart_gate = links, persistence, restart_gate
+        self.url = url
+        self.events, self.metrics, self.recoveries = links.events, links.metrics, links.frontend.recoveries
+        self.max_ranks = links.get_settings().effective_max_ranks
+        self.operations = OperationTracker(links.loop.dispatch)
+
+    @property
+    def min_ranks(self) -> int:
+        return self._links.loop.min_ranks
+
+    @property
+    def automation(self) -> bool:
+        loop = self._links.loop
+        return (loop.controller or loop.pending).automation_enabled
+
+    @property
+    def is_loop_alive(self) -> bool:
+        return self._links.systemd.is_loop_alive
+
+    def placement(self) -> PlacementView | None:
+        return self._links.loop.placement()
+
+    def health(self) -> HealthView:
+        links = self._links
+        settings, node, snapshot = links.get_settings(), links.head_node, links.loop.health_snapshot()
+        watchdog = describe_watchdog(node.watchdog, settings, snapshot)
+        watchdog_errors = "; ".join(filter(None, (watchdog.reason, *links.agents.watchdog_errors)))
+        return HealthView(
+            snapshot=snapshot,
+            model=settings.model or "tiny-moe" if node.model is None else node.model.model,
+            target=settings.data_parallel_size,
+            in_flight=links.frontend.in_flight,
+            in_flight_by_rank=links.frontend.in_flight_by_rank,
+            pids=links.roster.pids,
+            hosts=links.roster.worker_ranks,
+            startup_step=links.systemd.phase,
+            wall_clock_offset=time.time() - time.monotonic(),
+            url=self.url,
+            watchdog=replace(watchdog, reason=watchdog_errors or None),
+            refusal_reason=links.frontend.refusal_reason,
+            previous_reports=self.recoveries.latest,
+        )
+
+    async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
+        """Send a `Call` to every active rank and return the results by rank."""
+        published = self._links.frontend.published
+        return {} if published is None else await self._links.ranks.call(published.active, method, chunk)
+
+    def set_automation(self, enabled: bool) -> None:
+        self._links.loop.dispatch(p.AutomationSwitched(enabled))
+
+    def set_autoscale(self, enabled: bool) -> None:
+        self._links.loop.dispatch(p.AutoscaleSwitched(enabled))
+
+    def release_gpu(self, uuid: str) -> str:
+        """Release the GPU with this UUID or unique prefix, and return its full name. Raise LookupError."""
+        links, settings = self._links, self._links.get_settings()
+        if settings.watchdog is WatchdogMode.OFF:
+            raise LookupError("this daemon was started with --watchdog off, so no GPU is in quarantine")
+        local = *(links.head_node.gpus or ()), *read_known_gpus(settings.runtime_dir)
+        gpu = resolve_gpu_uuid(uuid, {*local, *links.roster.worker_gpus, *self._persistence.barred})
+        links.nodes.release_gpu(gpu)
+        self.events.record("gpu_released", {"gpu": gpu})
+        links.loop.dispatch(p.GpuReleased(gpu))
+        self._persistence.save_snapshot()  # the watchdog may not have received the release yet
+        return gpu
+
+    async def upgrade(self) -> str:
+        """Start a successor from the installed code and return its version, or raise StartError.
+
+        The successor takes over after `step_down`.
+        """
+        if not self._persistence.has_snapshot:
+            raise StartError("the daemon is still starting and has no state to hand over; retry once it is serving")
+        await self._restart_gate.wait_idle(RELAY_WAIT_S)
+        self._links.tasks.spawn(self._persistence.writer.flush())  # the successor would not retry a failed write
+        result = await self._links.master.upgrade(protocol_fingerprint())
+        if isinstance(result, UpgradeRejected):
+            self.events.record("upgrade_failed", {"reason": result.reason})
+            raise StartError(result.reason)
+        return result.version
+
+    def step_down(self) -> None:
+        self._links.master.send(SteppedDown())

@@ -1,0 +1,133 @@
+"""The head's own `Node`: how the supervisor owns it, and which GPUs and ranks the settings give it."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+import structlog
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
+from elastic_daemon.controller.health_report import WatchdogView
+from elastic_daemon.controller.membership import SERVING_STATES
+from elastic_daemon.errors import ConfigError, StartError
+from elastic_daemon.head.supervisor.control_loop import ControlLoop
+from elastic_daemon.head.supervisor.master_link import MasterLink
+from elastic_daemon.head.supervisor.node_reports import NodeReports
+from elastic_daemon.head.supervisor.verdicts import live_rank_gpus
+from elastic_daemon.node.node import Node, NodeConfig
+from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuDiscoveryError
+from elastic_daemon.node.watchdog.handler import WatchedRanks
+from elastic_daemon.node.watchdog.process import WatchdogProcess, read_watched_incarnations
+from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings, WatchdogMode
+from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.wire.node_messages import NodeReport
+from elastic_daemon.wire.zygote_messages import ModelInfo
+from watchdog.heartbeat.writer import page_path
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class HeadNodeOwner:
+    loop: ControlLoop
+    reports: NodeReports
+    master: MasterLink
+    runtime_dir: Path
+
+    def report(self, report: NodeReport) -> None:
+        self.reports.handle(HEAD_NODE, report)
+
+    def get_watched_ranks(self) -> WatchedRanks:
+        """The ranks of all nodes, but only the pids on this one."""
+        health, pids = self.loop.health_snapshot(), self.reports.roster.nodes[HEAD_NODE].ranks
+        ranks = {identity: (gpus, pids.get(identity, ())) for identity, gpus in live_rank_gpus(health).items()}
+        return WatchedRanks(ranks, 0 if health is None else health.epoch, self.loop.min_ranks, self.runtime_dir)
+
+    def on_zygote_exit(self) -> None:
+        self.loop.finish(p.Exit(1, "the zygote exited, which kills its children"))
+
+    def on_error(self, error: str) -> None:
+        self.loop.abort(error)
+
+    def are_moves_pending(self) -> bool:
+        return self.reports.frontend.are_moves_pending()
+
+    async def check_runtime_dir(self) -> None:
+        await self.master.check_runtime_dir()
+
+
+def make_node_config(settings: Settings) -> NodeConfig:
+    address = (settings.hosts_listen or "").rpartition(":")[0]
+    watchdog = settings.watchdog, settings.watchdog_options
+    return NodeConfig(settings.device, *watchdog, lambda: address, settings.hosts_key, settings.local_ranks != 0)
+
+
+def _has_gpus(settings: Settings, device: Device) -> bool:
+    """Without a watchdog, ranks use GPUs by index."""
+    return settings.device is device and settings.watchdog is not WatchdogMode.OFF and settings.local_ranks != 0
+
+
+async def list_gpus(node: Node, settings: Settings, events: EventLog) -> None:
+    """With `--device cuda`, list the GPUs. If that fails, the controller learns them later."""
+    if _has_gpus(settings, Device.CUDA):
+        try:
+            await node.list_gpus()
+        except GpuDiscoveryError as error:
+            events.record("gpus_unknown", {"reason": str(error)})
+
+
+async def simulate_gpus(node: Node, settings: Settings, tp_size: int) -> None:
+    """With `--device cpu`, create simulated GPUs for the ranks and spares. Raise StartError."""
+    if _has_gpus(settings, Device.CPU):
+        ranks = settings.local_ranks or settings.data_parallel_size
+        if settings.autoscale is not AutoscaleMode.OFF and settings.hosts_listen is None:
+            ranks = settings.max_ranks or ranks  # without it, the spares set the limit
+        await node.simulate_gpus(ranks * tp_size, settings.ranks_per_gpu, settings.spare_gpus)
+
+
+async def size_kv_pool(node: Node, settings: Settings, model: ModelInfo) -> None:
+    """Raise ConfigError."""
+    ranks = settings.effective_max_ranks
+    if settings.hosts_listen is not None and settings.local_ranks is not None:
+        ranks = min(ranks, settings.local_ranks)
+    if settings.device is Device.CUDA and node.gpus is not None:
+        ranks = min(ranks, len(node.gpus) * settings.ranks_per_gpu // model.tp_size)
+    await node.size_kv_pool(ranks, settings.kv_pool_off_reason)
+
+
+def count_local_ranks(settings: Settings, gpus: tuple[str, ...] | None, tp_size: int) -> int:
+    """Return how many ranks of a multi-node group fit on the head node. Raise StartError or ConfigError."""
+    if settings.local_ranks == 0:
+        return 0
+    if settings.device is Device.CPU:
+        return settings.local_ranks or settings.data_parallel_size
+    if gpus is None:
+        raise StartError("--hosts-listen needs the list of this node's GPUs, but the driver did not provide it")
+    capacity = len(gpus) * settings.ranks_per_gpu // tp_size
+    ranks = settings.local_ranks or capacity
+    mismatch = f"--local-ranks is {ranks}, but this node has GPUs for {capacity} ranks"
+    if ranks < capacity:
+        raise ConfigError(f"{mismatch}. List fewer GPUs in {VISIBLE_DEVICES_ENV}, or omit the flag.")
+    if ranks > capacity:  # a failed GPU must not prevent startup
+        log.warning("gpus_missing", reason=f"{mismatch}; continuing with those")
+    return capacity
+
+
+def describe_watchdog(process: WatchdogProcess, settings: Settings, health: p.HealthSnapshot | None) -> WatchdogView:
+    error = process.error
+    if error is None and settings.watchdog is not WatchdogMode.OFF and health is not None:
+        error = _describe_missing_pages(settings.runtime_dir, health)
+    return WatchdogView(settings.watchdog.value, process.state.value, process.pid, error)
+
+
+def _describe_missing_pages(runtime_dir: Path, health: p.HealthSnapshot) -> str | None:
+    """Name the serving ranks that have no heartbeat page, for example because they started on a full disk."""
+    serving = (rank for rank in health.ranks if rank.state in SERVING_STATES)
+    missing = [rank for rank in serving if not os.path.exists(page_path(runtime_dir, rank.incarnation))]
+    # The watchdog keeps reading a page that was deleted after it was opened.
+    still_open = read_watched_incarnations(runtime_dir) if missing else ()
+    ranks = ", ".join(str(rank.rank) for rank in missing if rank.incarnation not in still_open)
+    return f"ranks that are not monitored because they have no heartbeat page: {ranks}" if ranks else None

@@ -1,0 +1,133 @@
+"""Builds the supervisor's connections to the other processes. Each depends only on those that precede it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from elastic_daemon.api.group_reports import RecoveryHistory
+from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
+from elastic_daemon.controller.nodes.roster import Roster
+from elastic_daemon.controller.shutdown import EXIT_FRONTEND_FAILED
+from elastic_daemon.head.master.process import SupervisorResources
+from elastic_daemon.head.supervisor.agent_links import AgentLinks
+from elastic_daemon.head.supervisor.control_loop import ControlLoop
+from elastic_daemon.head.supervisor.frontend_link import FrontendLink, make_frontend_settings
+from elastic_daemon.head.supervisor.frontend_process import FrontendProcess
+from elastic_daemon.head.supervisor.head_node import HeadNodeOwner, make_node_config
+from elastic_daemon.head.supervisor.kv_transfers import KvTransferCoordinator
+from elastic_daemon.head.supervisor.leadership import Head
+from elastic_daemon.head.supervisor.master_link import MasterLink
+from elastic_daemon.head.supervisor.node_links import NodeLink, NodeLinks
+from elastic_daemon.head.supervisor.node_reports import NodeReports
+from elastic_daemon.head.supervisor.rank_link import RankLinks
+from elastic_daemon.head.supervisor.systemd import SystemdReporter
+from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot
+from elastic_daemon.head.supervisor.verdicts import VerdictIntake
+from elastic_daemon.node.node import Node
+from elastic_daemon.node.runtime.directory import RuntimePaths
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.telemetry.metrics import Metrics
+from elastic_daemon.wire.master_messages import RuntimeDirStatus
+from watchdog.system.sd_notify import SystemdNotifier
+
+
+@dataclass(frozen=True, kw_only=True)
+class Links:
+    get_settings: Callable[[], Settings]  # a reload replaces them
+    runtime: RuntimePaths
+    events: EventLog
+    metrics: Metrics
+    loop: ControlLoop
+    tasks: BackgroundTasks
+    master: MasterLink
+    systemd: SystemdReporter
+    roster: Roster
+    nodes: NodeLinks
+    frontend: FrontendLink
+    ranks: RankLinks
+    verdicts: VerdictIntake
+    transfers: KvTransferCoordinator
+    head_node: Node
+    frontend_process: FrontendProcess
+    agents: AgentLinks
+    head: Head
+
+    async def start_frontend(self) -> None:
+        await self.frontend_process.start(lambda: self.frontend.settings, self.get_settings().tls)
+
+
+def build_links(
+    get_settings: Callable[[], Settings],
+    resources: SupervisorResources,
+    predecessor: SupervisorSnapshot | None,
+    open_public_port: Callable[[], None],
+    on_service_restart: Callable[[], None],
+) -> Links:
+    """`open_public_port` is called whenever no front end accepts connections."""
+    settings, runtime = get_settings(), resources.runtime
+    events, metrics = EventLog(resources.events), Metrics()
+    loop = ControlLoop(is_takeover=predecessor is not None)
+    tasks = BackgroundTasks(loop.abort)
+
+    def on_runtime_dir_status(status: RuntimeDirStatus) -> None:
+        if status.moved or status.error != runtime.error:
+            runtime.error = status.error
+            events.record("runtime_dir_lost", {"runtime_dir": str(settings.runtime_dir), "trouble": status.error})
+            loop.dispatch(p.RuntimeDirLost(status.error))
+
+    master = MasterLink(resources.master_link, on_runtime_dir_status, on_service_restart)
+    is_ready = resources.ready_notified and predecessor is not None and predecessor.controller.served
+    notifier = SystemdNotifier(resources.supervision, master.notify, ready=is_ready)
+    systemd = SystemdReporter(settings, notifier, master.send_heartbeat)
+
+    roster = Roster(() if predecessor is None else predecessor.controller.ranks)
+    nodes = NodeLinks(roster, loop.dispatch)
+    recoveries = RecoveryHistory(resources.recoveries)
+    frontend = FrontendLink(
+        make_frontend_settings(settings), events, metrics, recoveries, loop.dispatch, open_public_port
+    )
+    ranks = RankLinks(frontend, nodes, roster.barrier, metrics, loop.dispatch, settings.log_level)
+    verdicts = VerdictIntake(events, metrics, loop.health_snapshot, loop.dispatch, frontend.report_gpu_fault)
+    transfers = KvTransferCoordinator(nodes.send, events, loop.dispatch)
+    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, transfers, systemd.report_progress)
+
+    owner = HeadNodeOwner(loop, reports, master, settings.runtime_dir)
+    saved_node = None if predecessor is None else predecessor.node
+    node = Node(make_node_config(settings), owner, events, runtime, resources.fence, resources.zygote, saved_node)
+    nodes.add(HEAD_NODE, NodeLink(node.handle))
+    agents = AgentLinks(roster, nodes, reports, events, settings.runtime_dir)
+    head = Head(settings, loop, roster, agents, frontend.are_moves_pending, events)
+
+    def on_frontend_gone() -> None:
+        frontend.on_exit()
+        if not loop.has_ranks:
+            return loop.finish(p.Exit(EXIT_FRONTEND_FAILED, "the front end exited before the head took over"))
+        open_public_port()
+
+    frontend_process = FrontendProcess(
+        node.zygote, master, runtime, resources.listeners, tasks, loop.dispatch, on_frontend_gone
+    )
+    return Links(
+        get_settings=get_settings,
+        runtime=runtime,
+        events=events,
+        metrics=metrics,
+        loop=loop,
+        tasks=tasks,
+        master=master,
+        systemd=systemd,
+        roster=roster,
+        nodes=nodes,
+        frontend=frontend,
+        ranks=ranks,
+        verdicts=verdicts,
+        transfers=transfers,
+        head_node=node,
+        frontend_process=frontend_process,
+        agents=agents,
+        head=head,
+    )
