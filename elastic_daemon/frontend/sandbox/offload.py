@@ -84,6 +84,10 @@ def _make_state(deployment: Deployment, cache_gib: float) -> State:
     state, args = State(), Namespace(**vars(deployment.args) | {"tool_server": None})
     with multimodal.processor_only_mm_cache():
         asyncio.run(init_render_app_state(deployment.config, state, args))
+    # vLLM 0.36 has already used this pool. A fork would wait forever for its idle thread.
+    executor = state.online_renderer.renderer._executor
+    executor.shutdown()
+    executor.replace_inner()
     cut_text_before_tokenizing()
     return state
 

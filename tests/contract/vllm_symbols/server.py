@@ -74,6 +74,8 @@ SERVER = (
         ("self", "prompt_logprobs_tensors"),
     ),
     ReliedOn(f"{_SERVE}.openai.responses.context.SimpleContext", "a response without built-in tools"),
+    ReliedOn("vllm.renderers.base.BaseRenderer", "its threads end before sandboxes fork", attributes=("_executor",)),
+    ReliedOn("vllm.renderers.base._SwappableExecutor.replace_inner", "gives it a pool without threads", ("self",)),
     ReliedOn("vllm.renderers.base.BaseRenderer.get_eos_token_id", "the token that completes a beam"),
     ReliedOn("vllm.utils.async_utils.merge_async_iterators", "collects the outputs of a batch"),
     ReliedOn("vllm.multimodal.inputs.MultiModalFieldElem", "the size of a processed image"),
