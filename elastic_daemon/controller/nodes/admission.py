@@ -89,7 +89,7 @@ class Admission:
         if protocol != self._protocol:
             versions = f"the node runs version {version} and the head node {self._version}"
             refusal = Refusal(f"{versions}, with different protocols", final=True)
-            self._roster.emit(p.RecordEvent("host_refused", {"host": name, "reason": refusal.reason}))
+            self._roster.record_event("host_refused", host=name, reason=refusal.reason)
             return refusal
         if (previous := self._roster.nodes.get(name)) is not None:
             if now - previous.last_seen_at < NODE_TIMEOUT_S:
@@ -147,11 +147,11 @@ class Admission:
         roster.emit(AcceptNode(name))
         if not node.has_joined:
             node.has_joined = True
-            roster.emit(p.RecordEvent("host_joined", {"host": name, "gpus": [gpu.uuid for gpu in node.gpus]}))
+            roster.record_event("host_joined", host=name, gpus=[gpu.uuid for gpu in node.gpus])
             roster.publish_gpus()
 
     def reject(self, name: str, reason: str) -> None:
-        self._roster.emit(p.RecordEvent("host_refused", {"host": name, "reason": reason}))
+        self._roster.record_event("host_refused", host=name, reason=reason)
         self._roster.emit(RejectNode(name, reason))
 
     def has_capacity(self, ranks: int) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from typing import Any, Protocol
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, gpu_name, node_of
@@ -113,6 +113,9 @@ class Roster:
     def emit(self, output: RosterOutput) -> None:
         self._output.append(output)
 
+    def record_event(self, name: str, **fields: Any) -> None:
+        self.emit(p.RecordEvent(name, fields))
+
     def flush(self) -> tuple[RosterOutput, ...]:
         output, self._output = tuple(self._output), []
         return output
@@ -187,10 +190,10 @@ class Roster:
         node = self.nodes.pop(name)
         self.barrier.on_node_lost(name)
         if node.is_leaving and not node.ranks:
-            self.emit(p.RecordEvent("host_left", {"host": name}))
+            self.record_event("host_left", host=name)
         elif node.has_joined:
             ranks = sorted(rank for rank, _ in node.ranks)
-            self.emit(p.RecordEvent("host_lost", {"host": name, "reason": reason, "ranks": ranks}))
+            self.record_event("host_lost", host=name, reason=reason, ranks=ranks)
         if node.ranks:
             self.emit(p.HostLost(tuple(node.ranks), f"node {name} was lost: {reason}"))
         self.emit(p.CopiesListed((), name))

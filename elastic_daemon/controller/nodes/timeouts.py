@@ -51,7 +51,7 @@ class NodeTimeouts:
         if is_essential:
             if node.essential_at < node.last_seen_at:
                 ranks = sorted(rank for rank, _ in node.ranks)
-                roster.emit(p.RecordEvent("host_silent", {"host": node.name, "ranks": ranks}))
+                roster.record_event("host_silent", host=node.name, ranks=ranks)
             node.essential_at = now
         # Nodes that were cut off together do not return at the same moment, so the later ones get a grace period. That
         # ends if a node blocks a fence, because the other ranks could not park in time and would be killed.
