@@ -36,7 +36,7 @@ autoscale:
 image:
   # Required: where you pushed the image.
   repository: ""
-  # Default: the chart's version and the device, such as 0.2.0-cuda.
+  # Default: the chart's version and the device, such as 0.3.0-cuda.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
