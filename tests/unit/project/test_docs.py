@@ -272,7 +272,8 @@ def test_named_metrics_exist() -> None:
 
 def test_every_event_is_documented() -> None:
     sources = [read(file) for file in (ROOT / "elastic_daemon").rglob("*.py")]
-    recorded = r"(?:(?:core|state|roster)\.record_event|self\.record_event|events\.record|self\._record)\(\s*\"(\w+)\"|StartTarget\(\w+, \"(\w+)\""
+    recorders = r"(?:core|state|roster|self)\.record_event|events\.record|self\._record"
+    recorded = rf'(?:{recorders})\(\s*"(\w+)"|StartTarget\(\w+, "(\w+)"'
     events = {name for source in sources for match in re.findall(recorded, source) for name in match if name}
     rows = re.findall(r"^\| (`.+?`) \|", prose(EVENTS), re.MULTILINE)
     assert len(rows) > 15
