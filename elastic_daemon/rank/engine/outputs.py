@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import uuid
 from collections.abc import Callable
 
 import zmq
@@ -40,7 +41,9 @@ class OutputSender:
         self._socket = self._context.socket(zmq.PUSH)
         self._socket.linger, self._socket.sndbuf = 0, SEND_BUFFER_BYTES
         self._socket.sndhwm = 0  # a send never blocks, even while there is no front end
-        self._monitor = self._socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
+        # The default address names the socket's descriptor, which can be reused before ZMQ has closed the old monitor.
+        address = f"inproc://monitor-{uuid.uuid4()}"
+        self._monitor = self._socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED, address)
         self._socket.connect(self._address)  # last, so that the monitor misses no event
 
     def _close(self) -> None:

@@ -1,5 +1,6 @@
 """`OutputSender`, over real sockets."""
 
+import contextlib
 import inspect
 import re
 import socket as sockets
@@ -114,6 +115,21 @@ def test_next_front_end_gets_no_backlog(outputs, losses, listen, tmp_path):
         for token in range(200):  # more than the kernel buffers
             send(outputs, "old", token, new_prompt_logprobs_tensors=LogprobsTensors(values, values, values))
     assert losses.acquire(timeout=TIMEOUT_S)
+    send(outputs, "new", 0)
+    assert receive(listen()).request_id == "new"
+
+
+def test_reconnects_while_zmq_still_closes_earlier_monitors(outputs, losses, listen, tmp_path):
+    with outputs._context.socket(zmq.PAIR) as closing:
+        for descriptor in range(4096):  # pyzmq's default addresses, which a reused descriptor repeats
+            with contextlib.suppress(zmq.ZMQError):
+                closing.bind(f"inproc://monitor.s-{descriptor}")
+        with zmq.Context() as context, context.socket(zmq.PULL) as front_end:
+            front_end.rcvtimeo = int(TIMEOUT_S * 1000)
+            front_end.bind(output_address(tmp_path))
+            send(outputs, "old", 0)
+            receive(front_end)
+        assert losses.acquire(timeout=TIMEOUT_S)
     send(outputs, "new", 0)
     assert receive(listen()).request_id == "new"
 
