@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import asdict
+from typing import Final
 
 import uvicorn
 from fastapi import FastAPI
@@ -12,11 +14,19 @@ from elastic_daemon.api.limits import BoundedHttpProtocol
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.cluster import compatibility
+from elastic_daemon.cluster.kubernetes.decisions import ServingLeader
 from elastic_daemon.errors import StartError
+
+LEADER_PATH: Final = "/leader"
 
 
 class HealthServer:
-    def __init__(self, port: int, unready_reason: Callable[[], str | None]) -> None:
+    def __init__(
+        self,
+        port: int,
+        unready_reason: Callable[[], str | None],
+        get_serving_leader: Callable[[], ServingLeader | None] = lambda: None,
+    ) -> None:
         """Bind the port on all addresses, where the kubelet can reach it. Raises StartError."""
         try:
             self._listener = bind_listener("0.0.0.0", port)
@@ -33,6 +43,11 @@ class HealthServer:
         async def readyz() -> JSONResponse:
             reason = unready_reason()
             return JSONResponse({"ready": reason is None, "reason": reason}, 200 if reason is None else 503)
+
+        @app.get(LEADER_PATH)
+        async def leader() -> JSONResponse:
+            serving = get_serving_leader()
+            return JSONResponse({}, 503) if serving is None else JSONResponse(asdict(serving))
 
         @app.get("/compatibility")
         async def describe() -> JSONResponse:

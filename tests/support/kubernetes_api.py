@@ -65,6 +65,13 @@ class FakeApiServer:
     def add_head(self, name: str, lease: str, ready: bool = True) -> dict[str, str]:
         return self.add_pod(name, {"elastic-daemon/lease": lease}, ready=ready)
 
+    def set_health_port(self, name: str, port: int) -> None:
+        """Give the pod the loopback address, and a container port named `health`."""
+        with self._lock:
+            pod = self.pods[name]
+            pod["spec"]["containers"] = [{"name": "head", "ports": [{"name": "health", "containerPort": port}]}]
+            self._bump(pod)["status"]["podIP"] = "127.0.0.1"
+
     def set_ready(self, name: str, ready: bool) -> None:
         with self._lock:
             self._set_ready(name, ready)
@@ -74,7 +81,8 @@ class FakeApiServer:
             return {name for name, pod in self.pods.items() if label in pod["metadata"]["labels"]}
 
     def _set_ready(self, name: str, ready: bool) -> None:
-        self.pods[name]["status"] = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(ready)}]}
+        conditions = [{"type": "Ready", "status": str(ready)}]
+        self.pods[name].setdefault("status", {"phase": "Running"})["conditions"] = conditions
         self._bump(self.pods[name])
 
     def _bump(self, item: Json) -> Json:

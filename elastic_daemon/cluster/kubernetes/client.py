@@ -33,6 +33,7 @@ except ImportError as error:
 TIMEOUT_S = 2.0
 SUCCESSOR_ANNOTATION = "elastic-daemon/successor"
 MODEL_ANNOTATION = "elastic-daemon/model"
+HEALTH_PORT_NAME = "health"
 
 
 class ApiFailure(ElasticError):
@@ -164,6 +165,8 @@ def _to_lease(resource: Any) -> Lease:
 
 def _to_pod(resource: Any) -> Pod:
     metadata, status = resource.metadata, resource.status
+    ports = (port for container in resource.spec.containers for port in container.ports or ())
+    health_port = next((port.containerPort for port in ports if port.name == HEALTH_PORT_NAME), None)
     return Pod(
         name=metadata.name,
         uid=metadata.uid,
@@ -175,4 +178,5 @@ def _to_pod(resource: Any) -> Pod:
         terminating=metadata.deletionTimestamp is not None,
         labels=metadata.labels or {},
         annotations=metadata.annotations or {},
+        health_address=(status.podIP, health_port) if status.podIP and health_port else None,
     )

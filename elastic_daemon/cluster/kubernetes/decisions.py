@@ -1,7 +1,8 @@
-"""Who may write the Lease, and which pod gets which label. Pure functions, without I/O or a clock."""
+"""Who may write the Lease, which pod gets which label, and whose clients may wait. Without I/O or a clock."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -18,6 +19,10 @@ SUCCESSOR_PRIORITY_S = 2.0
 """If the leader dies in a handover, other standbys wait this much longer than the one that already has the clients."""
 MAX_COUNTED_GAP_S = 1.5
 """A longer gap between two reads counts only this much, because the API server may have been down in it."""
+ASK_LEADER_AFTER_S = 2.0
+"""A standby asks the leader itself after two missed renewals, so the answer is in long before the Lease expires."""
+MAX_READ_AGE_S = 5.0
+"""Clients wait at a standby only while its last read of the Lease is this recent. That allows for one failed round."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +43,8 @@ class Lease:
 
 @dataclass(frozen=True)
 class Pod:
+    """`health_address` is the IP address and the container port named `health`, if the pod has both."""
+
     name: str
     uid: str = ""
     version: str = ""
@@ -48,6 +55,7 @@ class Pod:
     terminating: bool = False
     labels: Mapping[str, str] = field(default_factory=dict)
     annotations: Mapping[str, str] = field(default_factory=dict)
+    health_address: tuple[str, int] | None = None
 
     @property
     def available(self) -> bool:
@@ -77,6 +85,14 @@ class Observation:
     unchanged_s: float
 
 
+@dataclass(frozen=True)
+class ServingLeader:
+    """What a leader says of itself on its health port, for as long as it can serve."""
+
+    pod: str
+    term: int
+
+
 def make_identity(pod: str, holder: str) -> str:
     return f"{pod}_{holder}"  # a pod's name cannot contain an underscore
 
@@ -98,10 +114,35 @@ def get_served_commit(config: str, lease: Lease, pods: Sequence[Pod]) -> str:
     return commit if served_config == config and any(pod.term for pod in pods) else ""
 
 
-def observe(previous: Observation | None, lease: Lease, now: float) -> Observation:
+def observe(previous: Observation | None, lease: Lease, now: float, leader_served_at: float) -> Observation:
+    """`leader_served_at` is when the leader last said that it serves, which counts as a renewal."""
     if previous is None or previous.lease != lease:
         return Observation(lease, now, 0.0)
-    return Observation(lease, now, previous.unchanged_s + min(now - previous.read_at, MAX_COUNTED_GAP_S))
+    unchanged_s = previous.unchanged_s + min(now - previous.read_at, MAX_COUNTED_GAP_S)
+    return Observation(lease, now, min(unchanged_s, now - leader_served_at))
+
+
+def find_leader_to_ask(own_pod: str, seen: Observation, pods: Sequence[Pod]) -> Pod | None:
+    """Return the leader's pod if its renewals are overdue, since they may have failed at the API server alone.
+
+    Such a leader cannot move labels either, so it is worth keeping only if both Services select it and no other pod.
+    """
+    selected = [pod for pod in pods if LEADER_LABEL in pod.labels or CLIENTS_LABEL in pod.labels]
+    if seen.unchanged_s < ASK_LEADER_AFTER_S or len(selected) != 1 or (pod := selected[0]).name == own_pod:
+        return None
+    return pod if LEADER_LABEL in pod.labels and CLIENTS_LABEL in pod.labels else None
+
+
+def get_refusal_cutoff(identity: str, lease: Lease, asked_at: float, now: float) -> float:
+    """Return the time up to which a standby refuses the connections that have arrived. Later ones keep waiting.
+
+    `lease` is from its last read, which began at `asked_at`. A leader names its successor there before it moves the
+    clients' label, so a handover cannot have sent a connection that arrived before a read without that name.
+    """
+    if now - asked_at > MAX_READ_AGE_S:
+        return now  # it is still starting, or cannot reach the API server, and so cannot take over
+    takes_over = lease.successor == get_pod_name(identity) or lease.holder == identity  # the response was lost
+    return -math.inf if takes_over else asked_at
 
 
 def campaign(identity: str, seen: Observation, pods: Sequence[Pod], highest_term: int) -> Lease | None:

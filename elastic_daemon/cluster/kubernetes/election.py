@@ -1,19 +1,22 @@
 """Leader election among head pods through a Lease, and the pod labels that the Services select.
 
 Unlike in client-go, a leader that cannot renew keeps leading. That is safe because agents obey only the highest term,
-and it means that an outage of the API server stops only failover.
+and it means that an outage of the API server stops only failover. If the outage is the leader's alone, standbys learn
+from its health port that it still serves. That answer can only delay an election, so safety does not depend on it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+import math
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from elastic_daemon.cluster.kubernetes import decisions
 from elastic_daemon.cluster.kubernetes.client import ApiFailure, KubernetesClient, get_own_pod_name
-from elastic_daemon.cluster.kubernetes.decisions import LEASE_LABEL, Lease, Observation, Pod, PodPatch
+from elastic_daemon.cluster.kubernetes.decisions import LEASE_LABEL, Lease, Observation, Pod, PodPatch, ServingLeader
+from elastic_daemon.cluster.kubernetes.leader_probe import ask_leader
 from elastic_daemon.telemetry.events import EventLog
 
 RENEW_INTERVAL_S = 1.0
@@ -43,6 +46,7 @@ class LeaderElection:
         *,
         pod: str | None = None,
         client: KubernetesClient | None = None,
+        ask: Callable[[tuple[str, int]], Awaitable[ServingLeader | None]] = ask_leader,
     ) -> None:
         """`holder` is unique to a master process. `resume` is what `wait_until_leader` gave its previous supervisor,
         so that this one leads without waiting for the API server, and learns if it was deposed in between."""
@@ -50,11 +54,16 @@ class LeaderElection:
         self._pod = pod or get_own_pod_name()
         self._identity = decisions.make_identity(self._pod, holder)
         self._client = client or KubernetesClient()
+        self._ask = ask
         self.model: str | None = None  # for the Lease, once this head commands ranks
         self._leadership = resume
         self._deposition_reason: str | None = None
         self._highest_term = 0
         self._observation: Observation | None = None
+        self._last_read = Lease(), -math.inf  # as a standby, with the time at which the read began
+        self._asking: asyncio.Task[None] | None = None
+        self._leader_served_at = -math.inf
+        self._overdue_lease: Lease | None = None  # the last one that was reported
         self._redirecting = False
         self._clients_pod: str | None = None  # the standby that has the clients' label alone
         self._releasing = False
@@ -66,9 +75,24 @@ class LeaderElection:
 
     async def run(self) -> None:
         """Campaign, renew and reconcile the labels, until deposed or released."""
-        while not (self._releasing or self._deposed.is_set()):
-            succeeded = await self._step()
-            await asyncio.sleep(RENEW_INTERVAL_S if succeeded and self._leadership else POLL_INTERVAL_S)
+        try:
+            while not (self._releasing or self._deposed.is_set()):
+                succeeded = await self._step()
+                await asyncio.sleep(RENEW_INTERVAL_S if succeeded and self._leadership else POLL_INTERVAL_S)
+        finally:
+            if self._asking is not None:
+                self._asking.cancel()
+
+    @property
+    def leader(self) -> ServingLeader | None:
+        """This head, if it leads as far as it knows."""
+        if self._leadership is None or self._releasing or self._deposed.is_set():
+            return None
+        return ServingLeader(self._pod, self._leadership[1])
+
+    def get_refusal_cutoff(self, now: float) -> float | None:
+        """Return `decisions.get_refusal_cutoff`, or None once this head is elected."""
+        return None if self._elected.is_set() else decisions.get_refusal_cutoff(self._identity, *self._last_read, now)
 
     async def wait_until_leader(self) -> tuple[str, int]:
         """Return the Lease's uid and the term. Terms keep rising if the Lease is deleted, while a head pod remains."""
@@ -137,10 +161,16 @@ class LeaderElection:
 
     async def _stand_by(self) -> None:
         pods = await self._list_heads()
+        asked_at = (clock := asyncio.get_running_loop().time)()
         lease = await self._read_lease(pods)
-        self._observation = decisions.observe(self._observation, lease, asyncio.get_running_loop().time())
-        claim = decisions.campaign(self._identity, self._observation, pods, self._highest_term)
+        self._last_read = lease, asked_at
+        seen = self._observation = decisions.observe(self._observation, lease, clock(), self._leader_served_at)
+        claim = decisions.campaign(self._identity, seen, pods, self._highest_term)
         if claim is None or self._releasing:
+            leader = decisions.find_leader_to_ask(self._pod, seen, pods)
+            if leader is not None and (self._asking is None or self._asking.done()):
+                # In the background, so that a silent leader does not delay the claim.
+                self._asking = asyncio.create_task(self._ask_leader(leader, lease))
             return await self._apply(decisions.plan_standby_patches(self._pod, lease, pods))
         claim = await self._client.write_lease(self._name, claim)
         assert claim.uid is not None
@@ -148,6 +178,15 @@ class LeaderElection:
         self._events.record("leader_elected", {"lease": self._name, "term": claim.term, "previous": lease.holder})
         self._elected.set()
         await self._apply(decisions.plan_leader_patches(self._name, claim, pods))
+
+    async def _ask_leader(self, pod: Pod, lease: Lease) -> None:
+        asked_at, expected = asyncio.get_running_loop().time(), ServingLeader(pod.name, self._highest_term)
+        if pod.health_address is None or await self._ask(pod.health_address) != expected:
+            return
+        self._leader_served_at = asked_at
+        if lease != self._overdue_lease:
+            self._overdue_lease = lease
+            self._events.record("lease_overdue", {"lease": self._name, "pod": pod.name, "term": expected.term})
 
     async def _lead(self, term: int) -> None:
         try:

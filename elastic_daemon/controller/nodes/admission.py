@@ -11,7 +11,14 @@ from typing import Final
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import gpu_name
-from elastic_daemon.controller.nodes.head_failover import HEAD_CHECK_INTERVAL_S, Adoption, RankOffer, plan_adoption
+from elastic_daemon.controller.nodes.head_failover import (
+    HEAD_CHECK_INTERVAL_S,
+    Adoption,
+    RankOffer,
+    is_deposed,
+    list_heads,
+    plan_adoption,
+)
 from elastic_daemon.controller.nodes.roster import (
     AcceptNode,
     Application,
@@ -21,6 +28,7 @@ from elastic_daemon.controller.nodes.roster import (
     NodeRecord,
     RejectNode,
     Roster,
+    StepDown,
 )
 from elastic_daemon.controller.nodes.timeouts import ESSENTIAL_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 
@@ -63,6 +71,8 @@ class Admission:
         self._version, self._protocol = version, protocol
         self._requirements: JoinRequirements | None = None
         self._may_adopt = False
+        self._deposition_reason: str | None = None
+        self._earlier_heads: list[str] = []
         self._adopted_nodes: frozenset[str] = frozenset()
         self._rejoining: frozenset[str] = frozenset()
         self._replaced_commit: str | None = None  # that this head resolved, before it took that of running ranks
@@ -105,6 +115,14 @@ class Admission:
 
     def _invite(self, node: NodeRecord, requirements: JoinRequirements) -> None:
         roster, application, state = self._roster, node.application, node.application.state
+        if self._deposition_reason is None and is_deposed(requirements.daemon_id, application.daemon_id, state):
+            self._deposition_reason = f"another head has replaced this one, and node {node.name} has joined it"
+            roster.record_event("head_deposed", host=node.name)
+            roster.emit(StepDown(self._deposition_reason))
+        if self._deposition_reason is not None:
+            return roster.drop(node.name, self._deposition_reason)  # before any command can reach its ranks
+        if self._may_adopt:
+            self._earlier_heads += (*(state.heads if state else ()), application.daemon_id)
         same_config = state is not None and state.config == requirements.config_digest
         same_commit = state is not None and state.commit == requirements.model.commit
         # A spare with another commit waits too, or it would download one that this head may not keep.
@@ -166,6 +184,12 @@ class Admission:
     def offered_commit(self) -> str | None:
         """The commit that those ranks serve, or None if there are none."""
         return None if (plan := self._plan_adoption()) is None else plan.state.commit
+
+    @property
+    def heads(self) -> tuple[str, ...]:
+        """The heads that this one replaces, whether or not it adopts their ranks, and then itself."""
+        assert self._requirements is not None
+        return list_heads(self._requirements.daemon_id, self._earlier_heads)
 
     def offer_timeout_s(self, min_ranks: int) -> float | None:
         """Return how long to wait for the other nodes that had ranks, or None if there are none."""

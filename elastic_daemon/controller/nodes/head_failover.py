@@ -17,6 +17,7 @@ from elastic_daemon.controller.integrity.doubted_steps import first_step, merge_
 
 HEAD_CHECK_INTERVAL_S = 2.0
 """How often an agent looks for a newer term while an elected head responds: it may be unaware that it was deposed."""
+MAX_REMEMBERED_HEADS = 32
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class ReplicatedState:
 
     `config` is a digest of the model and the rank settings. `lineage` is the id of the head that started the group, and
     `generation` counts the adoptions since then. `revision` orders the states of one generation. `commit` is that
-    of a Hugging Face model, which `config` does not cover.
+    of a Hugging Face model, which `config` does not cover. `heads` is from `list_heads`.
     """
 
     config: str
@@ -67,6 +68,7 @@ class ReplicatedState:
     controller: p.ControllerSnapshot
     barred: dict[str, str]
     commit: str = ""
+    heads: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -97,6 +99,19 @@ def make_portable(snapshot: p.ControllerSnapshot) -> p.ControllerSnapshot:
     return replace(
         snapshot, ranks=tuple(ranks), places=places, gpus=None, stop_by=None, ended=None, closed=False, tokens=None
     )
+
+
+def list_heads(own_id: str, earlier: Iterable[str]) -> tuple[str, ...]:
+    """Return the ids of the latest heads that have commanded the nodes, ending with the one that does now."""
+    return (*dict.fromkeys(head for head in earlier if head not in ("", own_id)), own_id)[-MAX_REMEMBERED_HEADS:]
+
+
+def is_deposed(own_id: str, joined_id: str, state: ReplicatedState | None) -> bool:
+    """Return whether a node that has `state`, and last joined the head `joined_id`, shows that this one was replaced.
+
+    Without an election no term says so. Such a head missed its successor's decisions, and must not act on its own.
+    """
+    return state is not None and own_id in state.heads and joined_id != own_id
 
 
 def plan_adoption(reports: Mapping[str, RankOffer]) -> Adoption | None:

@@ -94,9 +94,18 @@ class DisconnectNode:
     ranks: tuple[p.Identity, ...]
 
 
+@dataclass(frozen=True)
+class StepDown:
+    """Exit, and leave the ranks of worker nodes to the next head."""
+
+    reason: str
+
+
 RosterEvent = p.GpusSeen | p.HostLost | p.CopiesListed | p.NodeLeaving
 """These go to the `Controller`."""
-RosterOutput = InviteNode | AcceptNode | RejectNode | KillUnknownRank | DisconnectNode | p.RecordEvent | RosterEvent
+RosterOutput = (
+    InviteNode | AcceptNode | RejectNode | KillUnknownRank | DisconnectNode | StepDown | p.RecordEvent | RosterEvent
+)
 
 
 class Roster:

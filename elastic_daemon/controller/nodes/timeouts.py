@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.nodes.roster import NodeRecord, Roster
 
 NODE_TIMEOUT_S: Final = 1.5
@@ -38,13 +39,24 @@ class NodeTimeouts:
         self._checked_at = now
         for node in self._roster.workers:
             node.last_seen_at = min(node.last_seen_at + stalled_s, now)  # a message may have arrived since the stall
-        stale = [node for node in self._roster.workers if now - node.last_seen_at > NODE_STALE_AFTER_S]
-        ranks = frozenset(identity for node in stale for identity in node.ranks)
+        stale, ranks = self._find_stale(now)
         is_essential = bool(ranks) and not can_serve_without(ranks)
         for node in stale:
             if now - node.last_seen_at > NODE_TIMEOUT_S:
                 self._on_silent(node, is_essential and bool(node.ranks), now)
         return ranks
+
+    def is_serving(self, status: Status, now: float, can_serve_without: CanServeWithout) -> bool:
+        """Return whether the head serves, or is about to again, with the nodes that it hears from.
+
+        The status alone would not do: it stays `ok` while a head that is cut off waits for essential nodes.
+        """
+        _, ranks = self._find_stale(now)
+        return status in (Status.OK, Status.DEGRADED, Status.RECOVERING) and can_serve_without(ranks)
+
+    def _find_stale(self, now: float) -> tuple[list[NodeRecord], frozenset[p.Identity]]:
+        stale = [node for node in self._roster.workers if now - node.last_seen_at > NODE_STALE_AFTER_S]
+        return stale, frozenset(identity for node in stale for identity in node.ranks)
 
     def _on_silent(self, node: NodeRecord, is_essential: bool, now: float) -> None:
         roster, silent_s = self._roster, now - node.last_seen_at

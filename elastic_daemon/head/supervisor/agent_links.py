@@ -15,6 +15,7 @@ import structlog
 from elastic_daemon import __version__
 from elastic_daemon.cluster.compatibility import node_protocol
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.nodes import roster as r
 from elastic_daemon.controller.nodes.admission import Admission, JoinRequirements
 from elastic_daemon.controller.nodes.head_failover import Adoption, ReplicatedState
@@ -42,9 +43,16 @@ class _Agent:
 
 class AgentLinks:
     def __init__(
-        self, roster: r.Roster, links: NodeLinks, reports: NodeReports, events: EventLog, runtime_dir: Path
+        self,
+        roster: r.Roster,
+        links: NodeLinks,
+        reports: NodeReports,
+        events: EventLog,
+        runtime_dir: Path,
+        finish: Callable[[p.Exit], None],
     ) -> None:
         self._roster, self._links, self._reports, self._events = roster, links, reports, events
+        self._finish = finish
         self._admission = Admission(roster, __version__, node_protocol())
         self._timeouts = NodeTimeouts(roster, time.monotonic())
         self.pages = PageCopies(runtime_dir)
@@ -76,6 +84,10 @@ class AgentLinks:
     @property
     def offered_commit(self) -> str | None:
         return self._admission.offered_commit
+
+    @property
+    def heads(self) -> tuple[str, ...]:
+        return self._admission.heads
 
     async def wait_for_capacity(self, ranks: int, timeout_s: float) -> None:
         """Wait until worker nodes can run `ranks` ranks, or offer running ones. Downloads restart the timeout."""
@@ -196,6 +208,9 @@ class AgentLinks:
             self.pages.mark_stale(incarnation)
         self._flush()
 
+    def is_serving(self, status: Status, can_serve_without: CanServeWithout) -> bool:
+        return self._timeouts.is_serving(status, time.monotonic(), can_serve_without)
+
     def _is_current(self, peer: AgentPeer) -> bool:
         agent = self._agents.get(peer.hello.host)
         return agent is not None and agent.peer is peer
@@ -237,6 +252,8 @@ class AgentLinks:
                     self.send(node, KillRank(*identity, dump_stacks=False))
                 case r.DisconnectNode(node, ranks):
                     self._disconnect(node, ranks)
+                case r.StepDown(reason):
+                    self._finish(p.Exit(1, reason))
                 case p.RecordEvent(name, fields):
                     self._events.record(name, fields)
                 case _:

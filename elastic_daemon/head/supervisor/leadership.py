@@ -6,14 +6,15 @@ import hashlib
 import os
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elastic_daemon.cluster.health_server import HealthServer
 from elastic_daemon.cluster.hub import write_head_file
-from elastic_daemon.cluster.kubernetes.decisions import describe_model
+from elastic_daemon.cluster.kubernetes.decisions import ServingLeader, describe_model
+from elastic_daemon.cluster.standby_backlog import ListenBacklog, refuse_clients
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.nodes.admission import JoinRequirements
@@ -36,11 +37,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class HeadSnapshot:
-    """What the next supervisor of the same head needs. `lineage` and `generation` are as in `ReplicatedState`."""
+    """What the next supervisor of the same head needs. All but `info` is as in `ReplicatedState`."""
 
     info: HeadInfo
     lineage: str
     generation: int
+    heads: tuple[str, ...] = ()
 
 
 class Head:
@@ -52,9 +54,10 @@ class Head:
         agents: AgentLinks,
         are_moves_pending: Callable[[], bool],
         events: EventLog,
+        listeners: Sequence[socket.socket],
     ) -> None:
         self._settings, self._loop, self._roster, self._agents, self._events = settings, loop, roster, agents, events
-        self._are_moves_pending = are_moves_pending
+        self._are_moves_pending, self._listeners = are_moves_pending, listeners
         self.saved_state: HeadSnapshot | None = None  # set once this head leads
         self.elected_at: float | None = None
         self._election: LeaderElection | None = None
@@ -67,15 +70,28 @@ class Head:
         settings, self.saved_state = self._settings, saved_state
         if saved_state is not None:
             self._unready_reason = None
+        elif settings.leader_lease is not None:
+            for listener in self._listeners:
+                self._jobs.spawn(refuse_clients(ListenBacklog(listener), self._get_refusal_cutoff))
         self._jobs.spawn(self._agents.send_heartbeats(self._get_node_unready_reason, self._are_moves_pending))
         if settings.health_port is not None:
-            self._jobs.spawn(HealthServer(settings.health_port, lambda: self._unready_reason).serve())
+            health = HealthServer(settings.health_port, lambda: self._unready_reason, self._get_serving_leader)
+            self._jobs.spawn(health.serve())
         if saved_state is None and (settings.leader_lease or settings.evict_workers):
             from elastic_daemon.cluster.kubernetes.preflight import check_access
 
             await check_access(settings.leader_lease, settings.evict_workers)
         if saved_state is not None and settings.leader_lease is not None:
             self._campaign(settings.leader_lease, (saved_state.info.lease, saved_state.info.term))
+
+    def _get_refusal_cutoff(self, now: float) -> float | None:
+        return now if self._election is None else self._election.get_refusal_cutoff(now)
+
+    def _get_serving_leader(self) -> ServingLeader | None:
+        if self._election is None or (controller := self._loop.controller) is None:
+            return None
+        is_serving = self._agents.is_serving(controller.status, controller.can_serve_without)
+        return self._election.leader if is_serving else None
 
     def _get_node_unready_reason(self, node: str) -> str | None:
         controller = self._loop.controller
@@ -113,8 +129,10 @@ class Head:
 
     async def adopt_ranks(self, min_ranks: int) -> Adoption | None:
         assert self.saved_state is not None
-        if (adoption := await self._agents.adopt_ranks(min_ranks, self._settings.start_timeout)) is not None:
-            self.saved_state = HeadSnapshot(self.saved_state.info, adoption.state.lineage, adoption.state.generation)
+        adoption = await self._agents.adopt_ranks(min_ranks, self._settings.start_timeout)
+        self.saved_state = head = replace(self.saved_state, heads=self._agents.heads)
+        if adoption is not None:
+            self.saved_state = replace(head, lineage=adoption.state.lineage, generation=adoption.state.generation)
             ranks = sorted(rank for rank, _ in adoption.ranks)
             self._events.record("ranks_adopted", {"ranks": ranks, "hosts": sorted(set(adoption.ranks.values()))})
         return adoption
@@ -123,7 +141,7 @@ class Head:
         if (head := self.saved_state) is not None:
             version = head.lineage, head.generation, time.monotonic_ns()  # it keeps rising in the next supervisor
             state = make_portable(snapshot), dict(barred), self._commit
-            self._agents.replicate(ReplicatedState(self._config_digest, *version, *state))
+            self._agents.replicate(ReplicatedState(self._config_digest, *version, *state, heads=head.heads))
             if self._election is not None:
                 self._election.model = describe_model(self._config_digest, self._commit)
 

@@ -110,10 +110,15 @@ class Startup:
         await head_node.size_kv_pool(node, links.get_settings(), config.model_info)
         if links.get_settings().hosts_listen is None:
             return Prepared(store, config)
-        await self._wait_for_workers(store, config)
+        await self._lead(store, config)
+        # Clients in a new leader's backlog get a response even if it takes long to find ranks.
+        timer = asyncio.get_running_loop().call_later(links.get_settings().hold_timeout, self.open_public_port)
+        await self._wait_for_workers(config)
         if (commit := links.agents.offered_commit) and commit != config.model_info.commit:
             config = await self._change_commit(commit, config.model_info.commit)
-        return Prepared(store, config, adoption=await links.head.adopt_ranks(config.min_ranks))
+        adoption = await links.head.adopt_ranks(config.min_ranks)
+        timer.cancel()
+        return Prepared(store, config, adoption=adoption)
 
     async def _configure_served_commit(self) -> StartupConfig:
         links = self.links
@@ -124,23 +129,22 @@ class Startup:
             links.master.send(UsePlainPath())
         return config
 
-    async def _wait_for_workers(self, store: Rendezvous, config: StartupConfig) -> None:
-        """Lead, and wait until worker nodes offer an earlier head's ranks, or can run those that do not fit here."""
-        links, settings, model = self.links, self.links.get_settings(), config.model_info
-        gpus, digest = links.head_node.gpus, await links.head_node.get_model_digest()
-        missing = settings.data_parallel_size - head_node.count_local_ranks(settings, gpus, model.tp_size)
-        links.roster.on_gpus(HEAD_NODE, (p.GpuSeen(gpu, True) for gpu in gpus or ()))
-        if settings.leader_lease is not None:
+    async def _lead(self, store: Rendezvous, config: StartupConfig) -> None:
+        links, digest = self.links, await self.links.head_node.get_model_digest()
+        links.roster.on_gpus(HEAD_NODE, (p.GpuSeen(gpu, True) for gpu in links.head_node.gpus or ()))
+        if links.get_settings().leader_lease is not None:
             await self._stand_by()
-        await links.head.lead(model, digest, links.runtime.scratch, store)
+        await links.head.lead(config.model_info, digest, links.runtime.scratch, store)
+
+    async def _wait_for_workers(self, config: StartupConfig) -> None:
+        """Wait until worker nodes offer an earlier head's ranks, or can run those that do not fit here."""
+        links, settings, gpus = self.links, self.links.get_settings(), self.links.head_node.gpus
+        missing = settings.data_parallel_size - head_node.count_local_ranks(settings, gpus, config.model_info.tp_size)
         if missing <= 0:  # wait only to let agents offer their ranks
             return await links.agents.wait_for_capacity(settings.effective_max_ranks, SLOW_SEARCH_INTERVAL_S * 1.5)
         links.systemd.report_progress(f"waiting for worker nodes: {missing} ranks do not fit on the head node")
         links.events.record("waiting_for_hosts", {"ranks": missing, "hosts_listen": settings.hosts_listen})
-        # Clients in a new leader's backlog get a response if no running ranks turn up.
-        timer = asyncio.get_running_loop().call_later(settings.hold_timeout, self.open_public_port)
         await links.agents.wait_for_capacity(missing, settings.start_timeout)
-        timer.cancel()
 
     async def _stand_by(self) -> None:
         """Start the front end before the election, so that a failover does not wait for it."""

@@ -7,6 +7,8 @@ import itertools
 import json
 import os
 import signal
+import socket
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +18,7 @@ import pytest
 
 from bench.lib.log_errors import find_logged_errors
 from bench.lib.ports import find_free_ports
+from elastic_daemon.cluster.kubernetes.decisions import LEASE_DURATION_S
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.e2e.agent import Agent
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output, log_records, under_load
@@ -74,6 +77,11 @@ def crash_during_a_stream(head: Cluster) -> None:
         next(response.iter_lines())
         signal_all(head, signal.SIGKILL)
     head.process.wait(20)
+
+
+def assert_reset(port: int) -> None:
+    with pytest.raises(ConnectionResetError), socket.create_connection(("127.0.0.1", port), timeout=30) as client:
+        client.recv(1)
 
 
 def wait_until_gone(pids) -> None:
@@ -179,6 +187,66 @@ def test_standby_heads_take_over_from_a_stopping_and_a_frozen_leader(socket_dir)
         assert (rank_pids(third), third.health()["epoch"]) == (pids, epoch)
         for agent in deployment.agents:
             assert [found["term"] for found in log_records(agent.log.read_text(), "head_found")] == [1, 2, 3]
+        deployment.assert_no_agent_errors()
+
+
+def test_a_replaced_head_that_gets_its_address_back_leaves_the_ranks_running(socket_dir):
+    with Deployment(socket_dir) as deployment:
+        ports = list(itertools.islice(deployment.free_ports, 2))
+        service = deployment.enter_context(contextlib.closing(ServiceProxy(lambda: ports[0])))
+        deployment.start_agents(service.address)
+        first = deployment.start_head("a", ports[0]).__enter__()
+        signal_all(first, signal.SIGSTOP)
+        try:
+            ports.reverse()
+            second = deployment.start_head("b", ports[0]).__enter__()
+        finally:
+            signal_all(first, signal.SIGCONT)
+        httpx.post(f"{second.url}/ranks/3/drain", json={}, timeout=60).raise_for_status()
+        second.wait_for(lambda: 3 not in rank_pids(second))
+        pids = rank_pids(second)
+        crash_during_a_stream(second)
+
+        ports.reverse()
+        assert first.process.wait(60) == 1 and first.logged("head_deposed")
+        restarted = deployment.start_head("c", ports[0])
+        restarted.wait_for(lambda: restarted.active() == [0, 1, 2], START_TIMEOUT_S)
+        assert rank_pids(restarted) == pids
+        deployment.assert_no_agent_errors()
+
+
+def test_a_standby_resets_clients_and_waits_for_a_leader_that_serves(socket_dir):
+    with FakeApiServer(socket_dir) as api, Deployment(socket_dir) as deployment:
+        ports = {name: next(deployment.free_ports) for name in "ab"}
+        health_port, client_port = itertools.islice(deployment.free_ports, 2)
+
+        def start_head(name: str, *flags: str) -> Cluster:
+            env = api.add_head(name, "moe")
+            return deployment.start_head(name, ports[name], "--leader-lease", "moe", *flags, env=env)
+
+        service = ServiceProxy(lambda: next((ports[pod] for pod in api.labelled("elastic-daemon/leader")), None))
+        deployment.start_agents(deployment.enter_context(contextlib.closing(service)).address)
+        leader = start_head("a", "--health-port", str(health_port)).__enter__()
+        api.set_health_port("a", health_port)
+        pids = rank_pids(leader)
+        standby = start_head("b", "--port", str(client_port))
+        wait_until(lambda: standby.logged("starting"), START_TIMEOUT_S, "the standby listens")
+        assert_reset(client_port)
+        wait_until(lambda: standby.logged("standing_by"), START_TIMEOUT_S, "the standby is ready")
+        assert_reset(client_port)
+
+        api.unreachable.add("a")
+        wait_until(lambda: standby.logged("lease_overdue"), 60, "the standby has asked the leader")
+        outlasts_lease_at = time.monotonic() + 2 * LEASE_DURATION_S
+        while time.monotonic() < outlasts_lease_at:
+            assert_correct_output(leader)
+        assert not standby.logged("leader_elected")
+
+        crash_during_a_stream(leader)
+        standby.wait_until_ok()
+        standby.url = f"http://127.0.0.1:{client_port}"
+        assert_correct_output(standby)
+        assert rank_pids(standby) == pids
         deployment.assert_no_agent_errors()
 
 

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 import selectors
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, cast
@@ -13,6 +14,8 @@ from typing import Any, cast
 from elastic_daemon.cluster.kubernetes.client import TIMEOUT_S, ApiFailure, KubernetesClient
 from elastic_daemon.cluster.kubernetes.decisions import CLIENTS_LABEL, LEADER_LABEL, Lease, Pod, PodPatch
 from elastic_daemon.cluster.kubernetes.election import LeaderElection
+from elastic_daemon.cluster.kubernetes.leader_probe import PROBE_TIMEOUT_S
+from elastic_daemon.cluster.standby_backlog import refuse_clients
 from elastic_daemon.telemetry.events import EventLog
 
 
@@ -63,7 +66,7 @@ class World:
         self.ids = map(str, itertools.count(1))
 
     def start(self, pod: str, holder: str | None = None, resume: tuple[str, int] | None = None) -> Head:
-        self.pods.setdefault(pod, Pod(pod, version=next(self.ids), created_at=now()))
+        self.pods.setdefault(pod, Pod(pod, version=next(self.ids), created_at=now(), health_address=(pod, 8001)))
         self.started.append(Head(self, pod, holder or next(self.ids), resume))
         return self.started[-1]
 
@@ -105,20 +108,36 @@ def without_none(values):
     return {key: value for key, value in values.items() if value is not None}
 
 
+class Backlog(deque):
+    """When each waiting client has connected. `resets` has how long the others had waited."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.resets: list[float] = []
+
+    def reset_oldest(self) -> None:
+        self.resets.append(now() - self.popleft())
+
+
 class Head:
-    """A supervisor, and its connection to the API server."""
+    """A supervisor, and its connections to the API server and to other heads.
+
+    It reaches nothing until `cut_off_until`, and only lacks the API server until `api_fails_until`.
+    """
 
     def __init__(self, world: World, pod: str, holder: str, resume: tuple[str, int] | None) -> None:
         self.world, self.pod, self.holder = world, pod, holder
         self.alive, self.deposed = True, False
         self.leadership = resume
-        self.paused_until = self.cut_off_until = self.loss_rate = 0.0
-        events = cast(EventLog, self)
-        self.election = LeaderElection("moe", holder, events, resume, pod=pod, client=cast(KubernetesClient, self))
-        self.tasks = [asyncio.create_task(job) for job in (self.election.run(), self._follow())]
+        self.paused_until = self.cut_off_until = self.api_fails_until = self.loss_rate = 0.0
+        self.is_serving, self.backlog, self.events = True, Backlog(), []
+        events, client = cast(EventLog, self), cast(KubernetesClient, self)
+        self.election = LeaderElection("moe", holder, events, resume, pod=pod, client=client, ask=self._ask)
+        jobs = self.election.run(), self._follow(), refuse_clients(self.backlog, self.election.get_refusal_cutoff)
+        self.tasks = [asyncio.create_task(job) for job in jobs]
 
     def record(self, name, fields):
-        pass
+        self.events.append(name)
 
     async def _follow(self) -> None:
         self.leadership = await self.election.wait_until_leader()
@@ -142,13 +161,23 @@ class Head:
         """A pause can fall before or after the server acts, and the request or the response can be lost."""
         chance = self.world.random.random
         await self._delay()
-        if now() >= max(self.cut_off_until, self.world.down_until, fails_until) and chance() >= self.loss_rate:
+        fails_until = max(fails_until, self.cut_off_until, self.api_fails_until, self.world.down_until)
+        if now() >= fails_until and chance() >= self.loss_rate:
             result = action()
             await self._delay()
             if chance() >= self.loss_rate:
                 return result
         await asyncio.sleep(self.world.random.choice((0.0, TIMEOUT_S)))
         raise ApiFailure("no response")
+
+    async def _ask(self, address):
+        await self._delay()
+        for head in self.world.started:
+            if head.alive and head.pod == address[0] and now() >= max(head.cut_off_until, head.paused_until):
+                answer = head.election.leader if head.is_serving else None
+                await self._delay()
+                return answer
+        return await asyncio.sleep(PROBE_TIMEOUT_S)
 
     async def read_lease(self, name):
         return await self._call(lambda: self.world.lease)

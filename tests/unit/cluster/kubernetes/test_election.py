@@ -6,7 +6,7 @@ from asyncio import sleep
 
 import pytest
 
-from elastic_daemon.cluster.kubernetes.decisions import CLIENTS_LABEL, LEADER_LABEL, LEASE_DURATION_S, Lease
+from elastic_daemon.cluster.kubernetes.decisions import CLIENTS_LABEL, LEADER_LABEL, LEASE_DURATION_S, Lease, Pod
 from tests.unit.cluster.kubernetes.simulation import now, simulate
 
 SCHEDULES = max(int(os.environ.get("SIM_SCHEDULES", "1000")) // 10, 1)
@@ -47,6 +47,99 @@ async def outage_causes_no_failover(world):
     leader.cut_off_until = world.down_until + 2
     await sleep(60)
     assert world.is_led_by(leader)
+
+
+@scenario
+async def serving_leader_survives_its_own_api_failures(world):
+    leader, standby, _ = await start(world)
+    leader.api_fails_until = now() + world.random.uniform(8, 60)
+    await sleep(2)
+    if world.random.random() < 0.5:
+        world.lease = Lease()
+    world.start("d")  # the leader cannot give this pod the term
+    await sleep(70)
+    assert world.is_led_by(leader) and world.lease.term == 1
+    assert standby.events.count("lease_overdue") in (1, 2)
+
+
+@scenario
+async def leader_that_lacks_more_than_the_api_server_is_replaced_as_fast_as_a_dead_one(world):
+    for fault in ("dead", "partitioned", "stalled", "without nodes", "sharing its clients"):
+        leader = (await start(world))[0]
+        leader.api_fails_until = now() + 100
+        await sleep(world.random.choice((0, world.random.uniform(0, 20))))
+        match fault:
+            case "dead":
+                leader.kill()
+            case "partitioned":
+                leader.cut_off_until = now() + 100
+            case "stalled":
+                leader.paused_until = now() + 100
+            case "without nodes":
+                leader.is_serving = False
+            case "sharing its clients":
+                world.pods["gone"] = Pod("gone", labels={CLIENTS_LABEL: "moe"})
+        await sleep(LEASE_DURATION_S + 1.5)
+        assert world.lease.term == 2, fault
+        for head in world.started:
+            head.kill()
+        world.lease, world.pods = Lease(), {}
+
+
+@scenario
+async def restarted_leader_resets_clients_that_its_stale_label_attracts(world):
+    leader, standby = await start(world, 2)
+    leader.kill()
+    await sleep(10)
+    restarted = world.start("a")
+    for reaches_api, limit_s in ((True, 1.2), (False, 5.5)):
+        restarted.api_fails_until = 0.0 if reaches_api else now() + 100
+        for _ in range(20):
+            restarted.backlog.append(now())
+            await sleep(world.random.uniform(0, 1))
+        await sleep(limit_s)
+        assert not restarted.backlog and max(restarted.backlog.resets) < limit_s
+    assert world.is_led_by(standby)
+
+
+async def send_clients(world, heads):
+    """Through a Service that follows the label at once."""
+    while True:
+        await sleep(0.005)
+        for head in heads:
+            if head.pod in world.labelled(CLIENTS_LABEL):
+                head.backlog.append(now())
+
+
+@scenario
+async def handover_resets_no_client(world):
+    leader, standby = await start(world, 2)
+    standby.backlog.append(now())  # a stray one, which the others queue behind
+    await sleep(world.random.uniform(0, 0.5))
+    standby.api_fails_until = now() + world.random.choice((0, 1))
+    clients = asyncio.create_task(send_clients(world, [standby]))
+    assert await leader.election.redirect_clients()
+    await sleep(10)
+    await leader.election.release()
+    leader.kill()
+    await sleep(7)
+    clients.cancel()
+    assert world.is_led_by(standby) and standby.backlog and len(standby.backlog.resets) <= 1
+
+
+@scenario
+async def successor_resets_its_clients_once_it_cannot_take_over(world):
+    leader, _, newest = await start(world)
+    assert await leader.election.redirect_clients()
+    newest.backlog.append(now())
+    await sleep(10)
+    assert newest.backlog
+    if is_replaced := world.random.random() < 0.5:
+        world.change_pod("c", ready=False)
+    else:
+        world.down_until = now() + 100
+    await sleep(2.5 if is_replaced else 5.5)
+    assert not newest.backlog
 
 
 @scenario
@@ -201,15 +294,18 @@ async def random_faults(world):
     for _ in range(20):
         await sleep(rng.expovariate(1 / 3))
         head, until = heads[rng.choice(list(heads))], now() + rng.uniform(0, 15)
-        match rng.choice(
-            ["pause", "partition", "loss", "outage", "kill", "supervisor", "handover", "delete", "readiness"]
-        ):
+        faults = "pause partition api nodes loss outage kill supervisor handover delete readiness"
+        match rng.choice(faults.split()):
             case _ if not head.alive:
                 heads[head.pod] = world.start(head.pod)
             case "pause":
                 head.paused_until = until
             case "partition":
                 head.cut_off_until = until
+            case "api":
+                head.api_fails_until = until
+            case "nodes":
+                head.is_serving = not head.is_serving
             case "loss":
                 head.loss_rate = rng.choice((0.0, 0.1, 0.4))
             case "outage":

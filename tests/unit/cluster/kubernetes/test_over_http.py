@@ -1,6 +1,7 @@
 """The election, the eviction and the startup check, through the client library and a fake API server."""
 
 import asyncio
+import socket
 import subprocess
 import sys
 from contextlib import aclosing
@@ -8,10 +9,18 @@ from contextlib import aclosing
 import pytest
 from structlog.testing import capture_logs
 
+from bench.lib.ports import find_free_ports
+from elastic_daemon.cluster.health_server import HealthServer
 from elastic_daemon.cluster.kubernetes.client import ApiFailure, KubernetesClient
-from elastic_daemon.cluster.kubernetes.decisions import CLIENTS_LABEL, DELETION_COST_ANNOTATION, LEADER_LABEL
+from elastic_daemon.cluster.kubernetes.decisions import (
+    CLIENTS_LABEL,
+    DELETION_COST_ANNOTATION,
+    LEADER_LABEL,
+    ServingLeader,
+)
 from elastic_daemon.cluster.kubernetes.election import LeaderElection
 from elastic_daemon.cluster.kubernetes.eviction import evict_worker
+from elastic_daemon.cluster.kubernetes.leader_probe import ask_leader
 from elastic_daemon.cluster.kubernetes.preflight import check_access
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.telemetry.events import EventLog
@@ -74,6 +83,31 @@ async def test_outage_is_reported_once_and_the_lease_is_created_after_it(api):
         assert await election.wait_until_leader() == (api.leases[LEASE]["metadata"]["uid"], 1)
     names = [event["event"] for event in events.since(0)]
     assert names == ["kubernetes_api_failed", "leader_elected", "kubernetes_api_recovered"]
+
+
+async def test_leader_is_asked_on_the_health_port_of_its_pod(api):
+    api.set_health_port("a", port := find_free_ports(1))
+    api.add_head("without-port", LEASE)
+    async with aclosing(KubernetesClient()) as client:
+        address, missing = (pod.health_address for pod in await client.list_pods(f"elastic-daemon/lease={LEASE}"))
+    assert (address, missing) == (("127.0.0.1", port), None)
+    answers = [None, ServingLeader("a", 3)]
+    health = HealthServer(port, lambda: None, answers.pop)
+    serving = asyncio.create_task(health.serve())
+    try:
+        assert [await ask_leader(address), await ask_leader(address)] == [ServingLeader("a", 3), None]
+    finally:
+        health._server.should_exit = True
+        await serving
+
+
+async def test_silent_or_absent_leader_gives_no_answer(monkeypatch):
+    monkeypatch.setattr("elastic_daemon.cluster.kubernetes.leader_probe.PROBE_TIMEOUT_S", 0.1)
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        assert await ask_leader(port.getsockname()) is None
+        port.listen()
+        assert await ask_leader(port.getsockname()) is None
 
 
 @pytest.mark.parametrize("node", ["node1", "w1"])

@@ -2,7 +2,8 @@
 
 A deposed head may be dead, or may keep running unaware. Agents learn of the new one at different times, and a stale
 Service may still lead them to an old one. A head may die at any point, also between two messages or while it adopts.
-Nodes may be cut off for a while. Each head admits and drops them with the real roster.
+Nodes may be cut off for a while. Each head admits and drops them with the real roster. Without an election, there are
+no terms, and an operator moves the address.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.nodes import roster as r
 from elastic_daemon.controller.nodes.admission import Admission, JoinRequirements
-from elastic_daemon.controller.nodes.head_failover import Follower, HeadInfo, ReplicatedState, make_portable
+from elastic_daemon.controller.nodes.head_failover import Follower, HeadInfo, ReplicatedState, is_deposed, make_portable
 from elastic_daemon.controller.nodes.timeouts import ESSENTIAL_NODE_TIMEOUT_S, NodeTimeouts
 from elastic_daemon.controller.placement import initial, slots_per_rank
 from elastic_daemon.controller.policy import Policy
@@ -73,14 +74,14 @@ class Head:
     """The supervisor's part: it feeds the roster and the controller, and delivers their output."""
 
     def __init__(self, world: World, term: int) -> None:
-        self.world, self.info = world, HeadInfo(f"head{term}", "lease", term)
+        self.world, self.info = world, HeadInfo(f"head{term}", *(("lease", term) if world.has_lease else ()))
         self.alive, self.controller, self.pending = True, None, []
         self.roster, self.connections = r.Roster(), {}
         self.roster.on_gpus(HEAD_NODE, ())
         self.admission, self.timeouts = Admission(self.roster, "", ""), NodeTimeouts(self.roster, world.now)
         self.admission.open(JoinRequirements(self.info.id, "config", MODEL, "files"), may_adopt=True)
         self.lineage, self.generation, self.revisions = self.info.id, 0, itertools.count()
-        self.state, self.lost_nodes = None, []
+        self.state, self.lost_nodes, self.heads = None, [], ()
         self.messages_left = world.rng.randint(1, 40) if world.is_faulty and world.rng.random() < 0.3 else -1
         self.starting = self.start()
         world.later(POLL_S, self.poll)
@@ -106,6 +107,7 @@ class Head:
         adoption = admission.adopt_ranks()
         self.flush()
         yield from self.wait(partial(admission.rejoin_timeout_s, END_S))
+        self.heads = admission.heads
         self.controller = Controller(policy, world.now, GpuPool(self.roster.worker_gpus, 1, 0.1))
         if adoption is None:
             self.execute(self.controller.start(world.now))
@@ -157,6 +159,10 @@ class Head:
                 case r.DisconnectNode(node):
                     self.lost_nodes.append(node)
                     self.world.close(self.connections.pop(node))
+                case r.StepDown():
+                    assert not self.world.has_lease, "agents never return to a lower term"
+                    self.alive = False
+                    self.world.later(1.0, self.world.start_head)  # as systemd does
                 case p.GpusSeen() if self.controller is None:
                     pass  # the controller starts with the current list
                 case p.RecordEvent():
@@ -186,7 +192,7 @@ class Head:
             match action:
                 case p.SaveSnapshot(snapshot):
                     version = self.lineage, self.generation, next(self.revisions)
-                    self.state = ReplicatedState("config", *version, make_portable(snapshot), {})
+                    self.state = ReplicatedState("config", *version, make_portable(snapshot), {}, "", self.heads)
                     for node in roster.workers:
                         if node.has_joined or node.ranks:
                             self.send(node.name, self.state)
@@ -216,8 +222,9 @@ class Head:
 
 
 class World:
-    def __init__(self, seed: int, *, is_faulty: bool) -> None:
+    def __init__(self, seed: int, *, is_faulty: bool, has_lease: bool = True) -> None:
         self.rng = rng = random.Random(seed)
+        self.has_lease = has_lease
         self.is_faulty, self.now, self.queue, self.sequence = is_faulty, 0.0, [], itertools.count()
         nodes, size = rng.randint(2, 3), rng.randint(1, 2)
         names = [f"node{index}" for index in range(nodes + (is_faulty and rng.random() < 0.5))]
@@ -225,7 +232,8 @@ class World:
         self.latency = {name: rng.uniform(0.001, 0.05) for name in names}  # constant, so that messages stay in order
         slots = slots_per_rank(EXPERTS, nodes * size, size)
         self.policy = Policy(nodes * size, EXPERTS, slots, restore=True, respread=False, start_timeout_s=5.0)
-        self.heads = [Head(self, 1)]
+        self.heads = []
+        self.start_head()
         self.refused_commands = 0
         for agent in self.agents:
             self.probe(agent)
@@ -247,12 +255,27 @@ class World:
 
     def elect(self) -> None:
         self.heads[-1].alive &= self.rng.random() < 0.5
-        self.heads.append(Head(self, len(self.heads) + 1))
+        self.start_head()
+
+    def start_head(self) -> None:
+        self.addressed = Head(self, len(self.heads) + 1)
+        self.heads.append(self.addressed)
+
+    def freeze_and_replace(self) -> None:
+        """The head wakes up after its nodes have left it."""
+        frozen = self.addressed
+        frozen.alive = False
+        self.start_head()
+        self.run_until(self.now + 8.0)
+        frozen.alive = True
+        frozen.poll()
+        self.run_until(self.now + ESSENTIAL_NODE_TIMEOUT_S + 2.0)
+        assert frozen.controller.status is Status.UNAVAILABLE
 
     def probe(self, agent: Agent) -> None:
         slow = self.is_faulty and self.now < LAST_ELECTION_S and self.rng.random() < 0.1
         self.later(self.rng.uniform(0.1, 5.0 if slow else 0.5), self.probe, agent)
-        head = self.rng.choice(self.heads) if self.rng.random() < 0.2 else self.heads[-1]
+        head = self.rng.choice(self.heads) if self.has_lease and self.rng.random() < 0.2 else self.addressed
         responds = agent.head is not None and agent.head.alive and self.rng.random() < 0.9
         if head.alive and agent.follower.consider(head.info, head_responds=responds):
             if agent.connection is not None:
@@ -372,6 +395,36 @@ def test_a_failover_keeps_every_rank_whatever_the_old_head_does():
     assert refused_commands
 
 
+def test_a_replaced_head_that_gets_its_address_back_keeps_ranks_and_exclusions():
+    for seed in range(max(1, SCHEDULES // 5)):
+        world = World(seed, is_faulty=False, has_lease=False)
+        world.run_until(6.0)
+        if world.rng.random() < 0.3:  # the head timeout has passed, so the second head has nothing to adopt
+            for agent in world.agents:
+                agent.ranks, agent.state = {}, None
+        for _ in range(world.rng.randint(1, 3)):
+            world.freeze_and_replace()
+        excluded = world.rng.randrange(world.policy.target)
+        world.addressed.dispatch_and_flush(p.RankCommand("exclude", excluded, p.RankOperation.EXCLUDE, 5.0))
+        world.run_until(world.now + 5.0)
+        ranks = world.ranks
+        assert len(ranks) == world.policy.target - 1, f"seed {seed}"
+
+        world.addressed.alive, world.addressed = False, world.rng.choice(world.heads[:-1])
+        world.run_until(world.now + 20.0)
+        assert world.ranks == ranks, f"seed {seed}"
+        head = world.addressed
+        assert head.controller.status is Status.DEGRADED, f"seed {seed}"
+        assert {rank.group for rank in ranks} == {(head.info.id, head.controller.epoch)}, f"seed {seed}"
+
+
+def test_a_late_node_does_not_depose_a_new_head():
+    """Its state is from more adoptions than the new head has seen, but from before that head."""
+    state = ReplicatedState("config", "a", 5, 0, None, {}, "", ("a", "b"))
+    assert [is_deposed(head, "b", state) for head in "abc"] == [True, False, False]
+    assert is_deposed("b", "c", state), "c has invited the node, and died before it sent a state"
+
+
 @pytest.mark.parametrize("batch", range(2))
 def test_the_last_head_serves_after_elections_among_other_faults(batch):
     for seed in range(batch, SCHEDULES, 2):
@@ -405,6 +458,22 @@ def test_silent_nodes_are_dropped_only_if_that_helps_or_they_stay_silent(silent_
         world.assert_last_head_serves()
         assert sorted(world.heads[0].lost_nodes) == [agent.name for agent in silent if are_lost], f"seed {seed}"
         assert (world.ranks != ranks) is are_lost, f"seed {seed}"
+
+
+@pytest.mark.parametrize("all_nodes", [False, True])
+def test_a_head_claims_to_serve_only_while_it_hears_from_enough_nodes(all_nodes):
+    """The claim keeps standbys from taking over, so it must end before they first ask, and outlast a recovery."""
+    for seed in range(max(1, SCHEDULES // 10)):
+        world = World(seed, is_faulty=False)
+        world.run_until(6.0)
+        (head,) = world.heads
+        for agent in world.agents if all_nodes else world.agents[:1]:
+            world.cut_off(agent, 30.0)
+        world.run_until(7.0)
+        while world.now < 25.0:
+            status, can_serve_without = head.controller.status, head.controller.can_serve_without
+            assert head.timeouts.is_serving(status, world.now, can_serve_without) is not all_nodes, f"seed {seed}"
+            world.run_until(world.now + 0.01)
 
 
 @pytest.mark.parametrize(
