@@ -48,6 +48,7 @@ from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_req
 from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
+from elastic_daemon.frontend.resume.tunnel import TunnelMiddleware
 from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.settings.tls import TlsConfig, TlsError
@@ -57,6 +58,7 @@ from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import retry_forever
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
+from elastic_daemon.wire.tunnel import ServerState
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 
 log = structlog.get_logger(__name__)
@@ -202,6 +204,9 @@ class ApiServer:
         self._auth = AuthMiddleware(self._proxy, _access_rules(settings))
         self._size_limits = SizeLimitMiddleware(self._auth, settings.max_body_bytes)
         app = add_edge_middleware(self._size_limits, vars(deployment.args))
+        if settings.gateway_key is not None:
+            weights = self._fork_request.weights_id
+            app = TunnelMiddleware(app, settings.gateway_key, weights, self._get_state, self._has_room)
         app = CloseConnections(app, lambda: self._in_handover)
         _configure_uvicorn_logging()
         self._server = EmbeddedServer(
@@ -231,6 +236,22 @@ class ApiServer:
     def _serving_status(self) -> ServingStatus:
         stopping = self._draining.is_set() or self.stopping
         return ServingStatus(self._client.membership, self.admission_stats.rejection_reason, stopping)
+
+    def _get_state(self) -> ServerState:
+        if self._in_handover:
+            return ServerState.HANDING_OVER
+        if self._draining.is_set() or self.stopping:
+            return ServerState.STOPPING
+        membership = self._client.membership
+        return (
+            ServerState.READY
+            if membership.serving or (membership.hold and self._has_served)
+            else ServerState.UNAVAILABLE
+        )
+
+    def _has_room(self) -> bool:
+        client = self._client
+        return client.membership.serving and not client.load.waiting and self._gates.rejection_reason() is None
 
     def _add_tracing(self, app: ASGIApp, openai_app: FastAPI) -> ASGIApp:
         if self._deployment.config.observability_config.otlp_traces_endpoint is None:

@@ -46,12 +46,12 @@ from elastic_daemon.frontend.load_metrics import CACHE_INFO_GAUGE
 from elastic_daemon.frontend.outputs.large_responses import offload_large_responses
 from elastic_daemon.frontend.request_errors import install_error_reporting
 from elastic_daemon.frontend.requests.availability import NotServedError
-from elastic_daemon.frontend.requests.budgeted_llm import BudgetedAsyncLLM
 from elastic_daemon.frontend.requests.validation import (
     install_request_checks,
     validate_runner_limits,
     validate_transfer_params,
 )
+from elastic_daemon.frontend.resume.resumable_llm import ResumableAsyncLLM
 from elastic_daemon.vllm_compat import request_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import multimodal
@@ -76,6 +76,7 @@ PRELOADED_MODULES = (
     "vllm.entrypoints.scale_out.render.serving",
     "vllm.entrypoints.scale_out.token_in_token_out.serving",
     "vllm.entrypoints.serve.utils.fingerprint",
+    "vllm.parser.mistral",
     "vllm.v1.structured_output.backend_lm_format_enforcer",
 )
 """Modules that vLLM imports lazily: while building the application or, for the last one, on the first grammar."""
@@ -97,7 +98,7 @@ def make_llm(deployment: Deployment, client: BaseEngineClient) -> AsyncLLM:
         patches.applied("frontend.engine_client", EngineCoreClient, make_async_mp_client=make_client),
         multimodal.processor_only_mm_cache(),
     ):
-        llm = BudgetedAsyncLLM(
+        llm = ResumableAsyncLLM(
             vllm_config=deployment.config,
             executor_class=LocalExecutor,
             log_stats=not deployment.args.disable_log_stats,

@@ -9,6 +9,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
+
+from elastic_daemon.errors import ConfigError
+from watchdog.system.text_files import read_text
+
+MAX_REPORTED_LINES = 3
 
 _WORDS = r"[a-z]+(?:[_-][a-z]+)*"
 _KEY_NAME = r"(?:[a-z]+[_-])*(?:(?:api|admin)[_-]?)?(?:key|token|secret|password)s?[_-]?\d*"
@@ -54,6 +60,29 @@ class KeyFile:
     keys: dict[int, str]
     errors: dict[int, str]
     warnings: dict[int, str]
+
+
+def read_key_file(path: Path, label: str) -> KeyFile:
+    """Return a file with keys and without errors, or raise ConfigError. `label` is the flag that names it."""
+    try:
+        key_file = parse_key_file(read_text(path))
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise ConfigError(f"{label}: {path} cannot be read: {reason}") from None
+    if errors := [f"{path}:{line}: {error}" for line, error in key_file.errors.items()]:
+        more = f" (and {len(errors) - MAX_REPORTED_LINES} more)" if len(errors) > MAX_REPORTED_LINES else ""
+        raise ConfigError(f"{label}: {'. '.join(errors[:MAX_REPORTED_LINES])}{more}")
+    if not key_file.keys:
+        raise ConfigError(f"{label}: {path} contains no key")
+    return key_file
+
+
+def read_gateway_key(path: Path, label: str) -> str:
+    """Raise ConfigError."""
+    (key, *others) = (keys := read_key_file(path, label).keys).values()
+    if others:
+        raise ConfigError(f"{label}: {path}:{max(keys)}: only one gateway key may be given")
+    return key
 
 
 def parse_key_file(text: str) -> KeyFile:

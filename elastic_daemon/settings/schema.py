@@ -169,6 +169,7 @@ class Settings(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
     _consumed_flags: frozenset[str] = frozenset()
+    _gateway_secret: SecretStr | None = None
 
     model: str | None = Field(None, description="a directory or Hugging Face id; default: the bundled tiny-moe")
     data_parallel_size: int = Field(
@@ -222,6 +223,7 @@ class Settings(BaseModel):
     admin_key: SecretStr | None = _reloadable(None, description="key for operations such as scale and drain")
     api_key_file: Path | None = _reloadable(None, description="file with additional API keys, one per line")
     admin_key_file: Path | None = _reloadable(None, description="file with the admin key")
+    gateway_key: Path | None = Field(None, description="file with the secret that lets gateways resume streams")
     max_waiting: int = _reloadable(4096, ge=1, description="return 503 while this many requests await a first token")
     queue_timeout: float = _reloadable(600.0, gt=0, description="return 503 if a request would queue more seconds")
     max_body_size: int = _reloadable(64 << 20, ge=1024, description="return 413 for larger request bodies, in bytes")
@@ -623,6 +625,16 @@ class Settings(BaseModel):
     @property
     def consumed_flags(self) -> frozenset[str]:
         return self._consumed_flags
+
+    @property
+    def gateway_secret(self) -> str | None:
+        """The content of `gateway_key` at startup."""
+        return None if self._gateway_secret is None else self._gateway_secret.get_secret_value()
+
+    def with_gateway_secret(self, secret: str | None) -> Settings:
+        settings = self.model_copy()
+        settings._gateway_secret = None if secret is None else SecretStr(secret)
+        return settings
 
     def with_consumed_flags(self, flags: frozenset[str]) -> Settings:
         """Return a copy that withholds `flags` from vLLM. They stay in their fields, so a reload detects changes."""

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS, env_conflict_hint, settings_from_vllm_env
-from elastic_daemon.settings.key_file import parse_key_file
+from elastic_daemon.settings.key_file import read_gateway_key, read_key_file
 from elastic_daemon.settings.resolve import (
     VLLM_TABLE,
     Layer,
@@ -48,7 +48,6 @@ GPU_ID_PATTERN: Final = re.compile(r"GPU-|MIG-|\d+$")
 
 CONFIG_ENV_VAR = "ELASTIC_CONFIG"
 
-MAX_REPORTED_LINES = 3
 
 NON_SETTING_ENV_VARS = frozenset({
     CONFIG_ENV_VAR, *CLIENT_TLS_ENV_VARS.values(), "ELASTIC_NVML_SIMULATOR", "ELASTIC_FAULT_TRANSFER",
@@ -138,6 +137,10 @@ class SettingsSources:
         keys = {"api_key": settings.api_key, "admin_key": admin_key}
         quoted = tuple(given[name].label for name in keys if any(strip_quotes(key) != key for key in keys[name]))
         settings = settings.with_consumed_flags(self.consumed_flags)
+        if (path := settings.gateway_key) is not None:
+            settings = settings.with_gateway_secret(read_gateway_key(path, given["gateway_key"].label))
+            if hint := _permission_hint(path):
+                warnings.append(f"{path}: other users can read the key in this file; use {hint}")
         return LoadedSettings(settings, given, self.file, tuple(sorted(warnings)), quoted, tuple(ambiguities))
 
     def _layers(self) -> list[Layer]:
@@ -278,17 +281,9 @@ def _read_key_files(values: dict[str, Any], given: dict[str, SourcedValue], warn
         if (entry := given.get(f"{setting}_file")) is None:
             continue
         files.append(path := Path(str(entry.value)))
-        try:
-            key_file = parse_key_file(read_text(path))
-        except (OSError, ValueError) as error:
-            reason = error.strerror if isinstance(error, OSError) else error
-            raise ConfigError(f"{entry.label}: {path} cannot be read: {reason}") from None
-        if errors := [f"{path}:{line}: {error}" for line, error in key_file.errors.items()]:
-            more = f" (and {len(errors) - MAX_REPORTED_LINES} more)" if len(errors) > MAX_REPORTED_LINES else ""
-            raise ConfigError(f"{entry.label}: {'. '.join(errors[:MAX_REPORTED_LINES])}{more}")
+        key_file = read_key_file(path, entry.label)
         warnings += (f"{path}:{line}: {warning}" for line, warning in key_file.warnings.items())
-        if not (keys := list(key_file.keys.values())):
-            raise ConfigError(f"{entry.label}: {path} contains no key")
+        keys = list(key_file.keys.values())
         if setting == "admin_key" and (len(keys) > 1 or setting in values):
             raise ConfigError(f"{entry.label}: {path}:{max(key_file.keys)}: only one admin key may be given")
         existing = values.get(setting, ())

@@ -150,6 +150,7 @@ class FrontendSettings:
     max_request_memory_bytes: int | None
     ignore_rank_header: bool
     close_connections: bool = False
+    gateway_key: str | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True)

@@ -39,8 +39,8 @@ def run_serve(sources: SettingsSources) -> int:
         return run_master(sources, loaded)
     settings = loaded.settings
     configure_logging(settings.log_level)
-    # A reload can neither revoke a CA nor change the hosts key, so changes to these files need a full restart too.
-    trusted = (str(path) for path in (settings.ssl_ca_certs, settings.hosts_key) if path)
+    # A reload can neither revoke a CA nor change the hosts or gateway key, so these files need a full restart too.
+    trusted = (str(path) for path in (settings.ssl_ca_certs, settings.hosts_key, settings.gateway_key) if path)
     files = digest_referenced_files((*settings.vllm_flags, *trusted))
     return run_shim(service, sources.environ, files, partial(run_master, sources, loaded))
 

@@ -7,6 +7,7 @@ import base64
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -33,6 +34,13 @@ def decode_ready_response(ready: str) -> dict[str, Any]:
     return msgspec.msgpack.decode(base64.b64decode(ready), type=dict)
 
 
+@dataclass(slots=True)
+class LastRank:
+    """The rank that has sent a request's latest output, or -1."""
+
+    rank: int = -1
+
+
 class BaseEngineClient(AsyncMPClient):
     def __init__(
         self,
@@ -56,6 +64,10 @@ class BaseEngineClient(AsyncMPClient):
         self.shared_counts = shared_counts
         self.observer = RequestObserver(shared_counts)
         self._membership = Membership(0, False, True, "starting", {}, {})
+        self.last_ranks: dict[str, LastRank] = {}
+        """Kept up to date for the requests that their owners add here."""
+        self.finished_choices: set[str] = set()
+        """vLLM submits all choices of a resumed request. These had finished before, and are dropped."""
         self.on_add_failed: Callable[[str], None] = lambda request_id: None
         """Called when a request is rejected, or cancelled while it is held. AsyncLLM has registered it by then, and
         would otherwise count it against its limits forever."""
@@ -95,6 +107,9 @@ class BaseEngineClient(AsyncMPClient):
             raise
 
     async def add_request_async(self, request: EngineCoreRequest) -> None:
+        if request.request_id in self.finished_choices:
+            self.finished_choices.remove(request.request_id)
+            return self.observer.queue.skip(1)
         if is_in_http_request():  # otherwise, an API server has set the group
             set_group(request.sampling_params, get_current_request().group)
         try:
@@ -103,6 +118,14 @@ class BaseEngineClient(AsyncMPClient):
         except BaseException:
             self.on_add_failed(request.request_id)
             raise
+
+    async def get_output_async(self) -> EngineCoreOutputs:
+        step = await super().get_output_async()
+        if last_ranks := self.last_ranks:
+            for output in step.outputs:
+                if (last := last_ranks.get(output.request_id)) is not None:
+                    last.rank = step.engine_index
+        return step
 
     async def _add_request(self, request: EngineCoreRequest) -> None:
         raise NotImplementedError

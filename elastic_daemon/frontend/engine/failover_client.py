@@ -46,10 +46,11 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.multimodal import get_placeholder_token_ids
 from elastic_daemon.vllm_compat.kv_transfer.connectors import safe_lease_s, uses_remote_kv
 from elastic_daemon.vllm_compat.requests.resume_request import (
+    get_rank_hint,
+    get_resume_tokens,
     has_remote_blocks,
     make_resume_params,
     strip_prefill_results,
-    strip_resume_tokens,
     with_admission_epoch,
     without_cached_blocks,
     without_remote_blocks,
@@ -308,7 +309,6 @@ class ElasticClient(ZmqEngineClient):
 
     async def _add_request(self, request: EngineCoreRequest) -> None:
         request.client_index = self.client_index
-        strip_resume_tokens(request.sampling_params)
         wrap_seed(request.sampling_params)
         if request.abort_immediately:
             return await self._free_remote_blocks(request)
@@ -320,21 +320,33 @@ class ElasticClient(ZmqEngineClient):
         lora_id = 0 if request.lora_request is None else request.lora_request.lora_int_id
         owner = self._requested_owner(request)
         pinned = owner is not None or has_remote_blocks(request.sampling_params)
+        output = get_resume_tokens(request.sampling_params)  # from a gateway's journal
         if owner is None:
-            owner = self.ledger.loads.route(self._membership.target_ranks, prompt_len, False, lora_id, prefix)
+            owner = self._previous_owner(request)
+        if owner is None:
+            size = prompt_len + len(output), bool(output)
+            owner = self.ledger.loads.route(self._membership.target_ranks, *size, lora_id, prefix)
         priority = request.priority if self.vllm_config.scheduler_config.policy == "priority" else 0
         epoch = self._membership.epoch
-        self.ledger.admit(request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch)
-        self._trace_attempt(request.request_id, request, owner, 0)
+        self.ledger.admit(
+            request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch, output
+        )
+        self._trace_attempt(request.request_id, request, owner, len(output))
         await self._submit_attempt(request.request_id, request, owner)
 
     def _requested_owner(self, request: EngineCoreRequest) -> int | None:
         """Return the incarnation of the rank that a cache-aware router requested, if that rank takes requests."""
-        if request.data_parallel_rank is not None and not self.ignore_rank_header:
-            for incarnation in self._membership.target_ranks:
-                if self._membership.ranks[incarnation] == request.data_parallel_rank:
-                    return incarnation
-        return None
+        return None if self.ignore_rank_header else self._find_target(request.data_parallel_rank)
+
+    def _previous_owner(self, request: EngineCoreRequest) -> int | None:
+        """Return the rank that has a resumed request's KV blocks, unless requests wait there."""
+        owner = self._find_target(get_rank_hint(request.sampling_params))
+        return None if owner is None or self.ledger.loads[owner].waiting else owner
+
+    def _find_target(self, rank: int | None) -> int | None:
+        if rank is None:
+            return None
+        return next((one for one in self._membership.target_ranks if self._membership.ranks[one] == rank), None)
 
     async def _free_remote_blocks(self, request: EngineCoreRequest) -> None:
         """Have a rank notify the prefill server that a rejected request's blocks can be freed. No output follows."""
@@ -462,12 +474,11 @@ class ElasticClient(ZmqEngineClient):
                 prefill.set(prefill.num_prompt_tokens, prefill.num_local_cached_tokens, 0)
         if tokens:
             entry.moved_from = None
+        observer.queue.on_first_token(entry.request_id, now)  # a request from a journal has tokens, but waits too
         if len(entry.output_token_ids) > len(tokens):
             strip_prefill_results(output)
-        else:
-            observer.queue.on_first_token(entry.request_id, now)
-            if tokens or finished:
-                self._load_sampler.on_first_token(entry, now)
+        elif tokens or finished:
+            self._load_sampler.on_first_token(entry, now)
         observer.on_output(output, now)
         return True
 

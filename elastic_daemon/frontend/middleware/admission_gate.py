@@ -33,11 +33,13 @@ from elastic_daemon.frontend.requests.admission import (
     count_engine_requests,
     get_current_request,
 )
+from elastic_daemon.frontend.resume.journal import is_resumed_request
 
 T = TypeVar("T")
 
 PRIORITY_HEADER = "X-Vllm-Priority"
 DEFAULT_PRIORITY = 0
+NO_LIMITS = AdmissionLimits(max_waiting=1 << 30, queue_timeout_s=1e9)
 
 _BOOL, _INT = TypeAdapter(bool), TypeAdapter(int)
 
@@ -124,7 +126,7 @@ class AdmissionGate:
         self, policy: RoutePolicy, scope: Scope, receive: Receive, send: Send, stream: KeepAliveSender | None
     ) -> None:
         queue, hold_gate, now = self._queue, self._hold_gate, time.monotonic()
-        if not self._options.use_priority and (retry_s := queue.check_admission(self.limits, now)) is not None:
+        if not self._options.use_priority and (retry_s := queue.check_admission(self._get_limits(), now)) is not None:
             message = f"{queue.total_waiting} requests are already waiting: retry in {retry_s} s"
             raise RejectedError(unavailable(message, retry_s))
         finish = queue.start_http_request(now, self._fail_requests, admitted=not self._options.use_priority)
@@ -152,6 +154,10 @@ class AdmissionGate:
         finally:
             finish()
 
+    def _get_limits(self) -> AdmissionLimits:
+        """A resumed request was admitted before, and its client has a part of the response."""
+        return NO_LIMITS if is_resumed_request() else self.limits
+
     def _call_app(self, scope: Scope, body: Body, receive: Receive, send: Send) -> Awaitable[None]:
         send = _release_on_response(body, send) if body.is_counted else send
         return self._app(scope, _replay_body(body.take(), receive), send)
@@ -160,7 +166,7 @@ class AdmissionGate:
         content = scope.get(PARSED_BODY_KEY)
         count = self._count_requests(content)
         priority = read_priority(policy, Headers(scope=scope), content) if self._options.use_priority else None
-        if (retry_s := self._queue.reserve_batch(count, self.limits, time.monotonic(), priority)) is not None:
+        if (retry_s := self._queue.reserve_batch(count, self._get_limits(), time.monotonic(), priority)) is not None:
             others = self._queue.total_waiting - (priority is None)
             message = f"{others} requests are already waiting, and this one adds {count}: retry in {retry_s} s"
             raise RejectedError(unavailable(message, retry_s))

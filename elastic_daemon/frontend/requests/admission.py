@@ -432,6 +432,12 @@ class AdmissionQueue:
         self._publish()
         self.confirm()
 
+    def skip(self, requests: int) -> None:
+        """Record that the current HTTP request will not submit this many of its engine requests."""
+        current = get_current_request()
+        self._set_unsubmitted(current, max(current.unsubmitted - requests, 0))
+        self._on_shrink()
+
     def on_first_token(self, request_id: str, now: float) -> None:
         if (request := self._awaiting_first_token.get(request_id)) is not None:
             request.has_tokens = True

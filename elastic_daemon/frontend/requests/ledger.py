@@ -106,14 +106,17 @@ class Ledger(Generic[R]):
         lora_id: int = 0,
         prefix: PrefixKeys | None = None,
         epoch: int = 0,
+        output_token_ids: Sequence[int] = (),
     ) -> None:
-        """Add a request. Raise ValueError if its id is already in flight."""
+        """Add a request, whose client may already have `output_token_ids`. Raise ValueError if its id is in flight."""
         if request_id in self._entries or request_id in self.attempts:
             raise ValueError(f"request {request_id} is already in flight")
         share = LoadShare(priority, lora_id, next(self._admission_counter))
         entry = self._entries[request_id] = LedgerEntry(
             request_id, request, None, request_id, num_prompt_tokens, epoch, pinned, share, CachedBlocks(prefix)
         )
+        entry.output_token_ids.extend(output_token_ids)
+        entry.num_resumed_tokens = len(output_token_ids)
         if prefix is not None:
             prefix.output = entry.output_token_ids
         self.queues.mark_scheduled(owner)

@@ -30,6 +30,7 @@ from elastic_daemon import patches
 from elastic_daemon.frontend.media_urls import restrict_media_urls
 from elastic_daemon.frontend.middleware.json_body import IS_LARGE_BODY, parse_json
 from elastic_daemon.frontend.requests.validation import validate_params_cost
+from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS, StableIds, install_stable_ids
 from elastic_daemon.frontend.sandbox.grammars import (
     GrammarTrials,
     defer_structural_tag_validation,
@@ -68,6 +69,8 @@ def start_sandboxes(
 ) -> SandboxPool:
     """Call this before any thread starts. The sandboxes close the `inherited` sockets."""
     defer_structural_tag_validation()
+    if settings.gateway_key is not None:
+        install_stable_ids()
     restrict_media_urls(deployment.config.model_config.allowed_media_domains or ())
     multimodal.ignore_media_uuids()
     mm_config = deployment.config.model_config.multimodal_config
@@ -96,14 +99,18 @@ async def validate_in_sandbox(sandboxes: SandboxPool, route: APIRoute, request: 
     """Return the body as the route's model, which FastAPI then accepts without validating it again."""
     assert route.body_field is not None
     annotation = route.body_field.field_info.annotation
-    return await run_for_request(sandboxes, "validating the request", _validate, annotation, await request.body())
+    job = _validate, annotation, await request.body(), (ids := CURRENT_IDS.get()) and ids.fork()
+    return await run_for_request(sandboxes, "validating the request", *job)
 
 
-def _validate(_: State, annotation: Any, body: bytes) -> Any:
+def _validate(_: State, annotation: Any, body: bytes, ids: StableIds | None) -> Any:
+    CURRENT_IDS.set(ids)
     try:
         return _get_adapter(annotation).validate_python(parse_json(body), from_attributes=True)
     except ValidationError as error:
         errors = error.errors(include_url=False, include_input=False)[:MAX_VALIDATION_ERRORS]
+    finally:
+        CURRENT_IDS.set(None)  # the next job is another request's
     raise RequestValidationError([{**error, "loc": ("body", *error["loc"])} for error in errors])
 
 

@@ -259,4 +259,5 @@ def make_frontend_settings(settings: Settings) -> FrontendSettings:
         max_request_cpu_s=settings.max_request_cpu,
         max_request_memory_bytes=settings.max_request_memory,
         ignore_rank_header=settings.ignore_rank_header,
+        gateway_key=settings.gateway_secret,
     )

@@ -30,11 +30,13 @@ class StoredSettings:
     types: dict[str, str]
     explicit: frozenset[str]
     consumed_flags: frozenset[str]
+    gateway_secret: str | None
 
     @classmethod
     def from_settings(cls, settings: Settings) -> Self:
         values = msgspec.to_builtins(dict(settings), enc_hook=_to_text)
-        return cls(values, _setting_types(), frozenset(settings.model_fields_set), settings.consumed_flags)
+        explicit = frozenset(settings.model_fields_set)
+        return cls(values, _setting_types(), explicit, settings.consumed_flags, settings.gateway_secret)
 
     def restore(self) -> Settings:
         """Return the settings, with defaults for those that the writer lacked.
@@ -49,7 +51,7 @@ class StoredSettings:
             if name in self.values
         }
         settings = Settings.model_construct(values.keys() & self.explicit, **values)
-        return settings.with_consumed_flags(self.consumed_flags)
+        return settings.with_consumed_flags(self.consumed_flags).with_gateway_secret(self.gateway_secret)
 
     def find_incompatibility(self, configured: Settings) -> str | None:
         """Return why this release cannot take these settings over, if so. `configured` is what it would start with."""

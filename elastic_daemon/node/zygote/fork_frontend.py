@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import socket
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
 
 def fork_frontend(server: ForkServer, model: ConfiguredModel, request: ForkFrontend) -> Forked:
+    if request.settings.gateway_key is not None:
+        request = replace(request, weights_id=model.weights_id)
     if (count := model.deployment.api_server_count) > 1:
         return _fork_api_servers(server, model, request, count)
     return server.fork_group(request, partial(_run_frontend, model, request))

@@ -5,6 +5,7 @@ vLLM is imported inside the functions, because `import_engine` must run first.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -52,6 +53,13 @@ class ConfiguredModel:
             return compute_content_digest(self.checkpoint.directory)
         model = self.deployment.config.model_config
         return f"{model.model} {model.revision}"
+
+    @property
+    def weights_id(self) -> str:
+        """Equal for two daemons if a response that began on one can continue on the other."""
+        model, adapters = self.deployment.config.model_config, self.deployment.adapters
+        identity = self.digest, str(model.dtype), model.quantization, sorted((one.name, one.digest) for one in adapters)
+        return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
 
     def require_tokenizer_files(self) -> None:
         """Raise StartError if the tokenizer files have changed since the model was validated.

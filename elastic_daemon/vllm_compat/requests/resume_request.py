@@ -18,6 +18,7 @@ from vllm.v1.request import Request, RequestStatus
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 RESUME_KEY = "elastic_output_token_ids"
+RANK_HINT_KEY = "elastic_rank_hint"
 ADMISSION_KEY = "elastic_admission_epoch"
 
 
@@ -39,6 +40,18 @@ def with_admission_epoch(params: SamplingParams, epoch: int) -> SamplingParams:
     moved = copy.copy(params)
     moved.extra_args = {**(params.extra_args or {}), ADMISSION_KEY: epoch}
     return moved
+
+
+def with_rank_hint(params: SamplingParams, rank: int) -> SamplingParams:
+    """Return parameters for a request that an earlier front end ran on `rank`, which may still have its KV blocks."""
+    hinted = copy.copy(params)
+    hinted.extra_args = {**(params.extra_args or {}), RANK_HINT_KEY: rank}
+    return hinted
+
+
+def get_rank_hint(params: SamplingParams | None) -> int | None:
+    extra: dict[str, int] = (params.extra_args if params is not None else None) or {}
+    return extra.get(RANK_HINT_KEY)
 
 
 def get_admission_epoch(params: SamplingParams | None) -> int | None:
@@ -84,6 +97,7 @@ def strip_resume_tokens(params: SamplingParams | None) -> None:
     """Remove resume tokens from a new request: clients may set `extra_args`, but must not inject output."""
     if params is not None and params.extra_args:
         params.extra_args.pop(RESUME_KEY, None)
+        params.extra_args.pop(RANK_HINT_KEY, None)
 
 
 def get_resume_tokens(params: SamplingParams | None) -> list[int]:

@@ -24,7 +24,12 @@ from elastic_daemon.frontend.engine.failover_client import MembershipResult
 from elastic_daemon.frontend.requests.ledger import MigrationSummary
 from elastic_daemon.frontend.requests.poison import MAX_DEATHS
 from elastic_daemon.frontend.requests.rebalance import MAX_MOVES_PER_PASS
-from elastic_daemon.vllm_compat.requests.resume_request import ADMISSION_KEY, RESUME_KEY
+from elastic_daemon.vllm_compat.requests.resume_request import (
+    ADMISSION_KEY,
+    RESUME_KEY,
+    make_resume_params,
+    with_rank_hint,
+)
 from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.frontend_messages import Membership
 from tests.contract.frontend.engine_client_harness import RANKS, A, B, C, Harness, make_ready_response
@@ -288,16 +293,14 @@ async def test_remote_timestamps_are_converted_to_local_clock(harness):
     assert step.timestamp - step.outputs[0].events[0].timestamp == pytest.approx(2)
 
 
-async def test_client_cannot_inject_resume_tokens(harness: Harness) -> None:
-    harness.connect(A)
-    await harness.serve({A: 0})
-    claimed = request("r")
-    assert claimed.sampling_params is not None
-    claimed.sampling_params.extra_args = {"of": "the user", RESUME_KEY: ["no token"]}
-    await harness.client.add_request_async(claimed)
-    added = await harness.engines[A].added()
-    assert added.sampling_params is not None
-    assert added.sampling_params.extra_args == {"of": "the user"}
+async def test_request_from_a_journal_returns_to_the_rank_with_its_blocks(harness: Harness) -> None:
+    harness.connect(A, B)
+    await harness.serve(RANKS)
+    for name in ("r0", "r1"):  # the load alone would send one of them to A
+        resumed = request(name)
+        resumed.sampling_params = with_rank_hint(make_resume_params(resumed.sampling_params, [5, 6]), RANKS[B])
+        await harness.client.add_request_async(resumed)
+        assert (await harness.engines[B].added()).sampling_params.extra_args[RESUME_KEY] == [5, 6]
 
 
 async def test_draining_rank_gets_no_new_requests(harness: Harness) -> None:

@@ -1,0 +1,180 @@
+"""The outermost ASGI middleware: it serves requests from a gateway, as `wire/tunnel.py` describes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from elastic_daemon.api.error_responses import error_response
+from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.frontend.middleware.keep_alive import KEEP_ALIVE_COMMENT
+from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL, Journal, ResumeError
+from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS
+from elastic_daemon.wire import tunnel as wire
+from elastic_daemon.wire.tunnel import Frame, ResponseHead, ServerState, ServerStatus, encode_frame
+
+_KEY_HEADER: Final = wire.KEY_HEADER.encode()
+_JOURNAL_BYTES_HEADER: Final = wire.JOURNAL_BYTES_HEADER.encode()
+_HEADER_PREFIX: Final = wire.HEADER_PREFIX.encode()
+
+
+class TunnelMiddleware:
+    """Passes requests without a gateway's key on unchanged. That key replaces no API key."""
+
+    def __init__(
+        self, app: ASGIApp, key: str, weights: str, get_state: Callable[[], ServerState], has_room: Callable[[], bool]
+    ) -> None:
+        self._app, self._key, self._weights = app, key.encode(), weights
+        self._get_state, self._has_room = get_state, has_room
+        self._headers = [
+            (b"content-type", wire.CONTENT_TYPE.encode()),
+            (wire.WEIGHTS_HEADER.encode(), weights.encode()),
+        ]
+        self._tunnels: set[_Tunnel] = set()
+        self._tasks = BackgroundTasks(lambda _: None)
+        self._is_ticking = False
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        CURRENT_JOURNAL.set(None)  # a request can inherit the context of the previous one on its connection
+        CURRENT_IDS.set(None)
+        headers = dict(scope["headers"]) if scope["type"] == "http" else {}
+        if (key := headers.get(_KEY_HEADER)) is None:
+            return await self._app(scope, receive, send)
+        if not hmac.compare_digest(key, self._key):
+            response: Response = error_response(403, "ForbiddenError", "this daemon has another gateway key")
+        elif scope["method"] == "GET" and scope["path"] == wire.STATUS_PATH:
+            status = ServerStatus(self._get_state(), self._weights, self._has_room())
+            response = Response(msgspec.json.encode(status), media_type=wire.CONTENT_TYPE)
+        else:
+            return await self._serve(scope, receive, send, int(headers.get(_JOURNAL_BYTES_HEADER, 0)))
+        await response(scope, receive, send)
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send, journal_bytes: int) -> None:
+        # This tells the gateway that the request has arrived, and so may be to blame if this server dies.
+        await send({"type": "http.response.start", "status": 200, "headers": self._headers})
+        tunnel = _Tunnel(send, self._get_state)
+        if (state := self._get_state()) is not ServerState.READY:
+            return await tunnel.end(Frame.RETRY, f"it is {state.label}")
+        self._tunnels.add(tunnel)
+        if not self._is_ticking:
+            self._is_ticking = True
+            self._tasks.spawn(self._send_states())
+        try:
+            recorded, receive = await _read_journal(receive, journal_bytes)
+            tunnel.journal = journal = Journal(self._weights, recorded)
+            CURRENT_JOURNAL.set(journal)
+            CURRENT_IDS.set(journal.ids)
+            await self._app(_hide_tunnel(scope, journal_bytes), receive, tunnel)
+        except ResumeError as error:
+            await tunnel.end(Frame.FAILED, str(error))
+        except ClientDisconnect:
+            pass
+        finally:
+            self._tunnels.discard(tunnel)
+            tunnel.is_ended = True
+
+    async def _send_states(self) -> None:
+        """Show idle tunnels that this server lives, and all tunnels that it is stopping."""
+        while self._tunnels:
+            await asyncio.sleep(wire.STATE_INTERVAL_S / 2)
+            state = self._get_state()
+            for tunnel in self._tunnels:
+                if (tunnel.is_idle or state is not ServerState.READY) and not tunnel.is_sending_state:
+                    tunnel.is_sending_state = True
+                    self._tasks.spawn(tunnel.send_state(state))  # it blocks while that client does not read
+                tunnel.is_idle = True
+        self._is_ticking = False
+
+
+class _Tunnel:
+    """An ASGI `send` that turns a response into frames."""
+
+    def __init__(self, send: Send, get_state: Callable[[], ServerState]) -> None:
+        self._send, self._get_state = send, get_state
+        self._head = b""  # it goes out with the next frame
+        self.journal: Journal | None = None
+        self.is_idle = self.is_sending_state = self.is_ended = False
+
+    def __call__(self, message: Message) -> Awaitable[None]:
+        # Not a coroutine, because this runs for every token of a stream.
+        journal = self.journal
+        assert journal is not None
+        if self.is_ended:
+            return _do_nothing()
+        if journal.failure is not None:
+            return self.end(Frame.FAILED, journal.failure)
+        is_refused = journal.is_interrupted or message.get("status") == HTTPStatus.SERVICE_UNAVAILABLE
+        # A ready server refuses a request for its own sake: its queue is full, or the request has crashed ranks.
+        if is_refused and (state := self._get_state()) is not ServerState.READY:
+            return self.end(Frame.RETRY, f"it is {state.label}")
+        if message["type"] == "http.response.start":
+            headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message["headers"]]
+            self._head = encode_frame(Frame.HEAD, msgspec.msgpack.encode(ResponseHead(message["status"], headers)))
+            return _do_nothing()
+        body, more = message.get("body", b""), message.get("more_body", False)
+        frames = encode_frame(Frame.COMMENT if body == KEEP_ALIVE_COMMENT else Frame.DATA, body)
+        if entries := journal.take_unsent():
+            frames = encode_frame(Frame.JOURNAL, entries) + frames
+        if self._head:
+            frames, self._head = self._head + frames, b""
+        self.is_idle, self.is_ended = False, not more
+        return self._send(_body(frames if more else frames + encode_frame(Frame.END), more))
+
+    async def end(self, kind: Frame, reason: str) -> None:
+        if not self.is_ended:
+            self.is_ended = True
+            await self._send(_body(encode_frame(kind, reason.encode()), more=False))
+
+    async def send_state(self, state: ServerState) -> None:
+        with contextlib.suppress(RuntimeError):  # the response ended while this waited for the socket
+            if not self.is_ended:
+                frames, self._head = self._head + encode_frame(Frame.STATE, bytes((state,))), b""
+                await self._send(_body(frames, more=True))
+        self.is_sending_state = False
+
+
+def _body(frames: bytes, more: bool) -> Message:
+    return {"type": "http.response.body", "body": frames, "more_body": more}
+
+
+async def _do_nothing() -> None:
+    pass
+
+
+async def _read_journal(receive: Receive, size: int) -> tuple[bytes, Receive]:
+    """Return the first `size` bytes of the body, and a `receive` for the rest. Raise ClientDisconnect."""
+    if not size:
+        return b"", receive
+    if size > wire.MAX_JOURNAL_BYTES:
+        raise ResumeError(f"the journal exceeds {wire.MAX_JOURNAL_BYTES} bytes")
+    data, more = bytearray(), True
+    while len(data) < size and more:
+        if (message := await receive())["type"] != "http.request":
+            raise ClientDisconnect
+        data += message.get("body", b"")
+        more = message.get("more_body", False)
+    rest: list[Message] = [{"type": "http.request", "body": bytes(data[size:]), "more_body": more}]
+
+    async def receive_rest() -> Message:
+        return rest.pop() if rest else await receive()
+
+    return bytes(data[:size]), receive_rest
+
+
+def _hide_tunnel(scope: Scope, journal_bytes: int) -> Scope:
+    """Return the scope of the request as the client has sent it."""
+    headers = [
+        (name, str(int(value) - journal_bytes).encode() if name == b"content-length" else value)
+        for name, value in scope["headers"]
+        if not name.startswith(_HEADER_PREFIX)
+    ]
+    return {**scope, "headers": headers}
