@@ -10,11 +10,13 @@ import math
 import re
 import socket
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, get_args
 
 from elastic_daemon import __version__
 from elastic_daemon.cli.plan_arguments import add_autoscale_arguments
+from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
 from elastic_daemon.settings.reference import SettingInfo, all_settings
 from elastic_daemon.settings.schema import DEFAULT_AGENT_DRAIN_TIMEOUT_S, Device, Settings, default_device, is_port
@@ -159,6 +161,14 @@ The head node runs `elastic-daemon serve --hosts-listen 10.0.0.1:7700 --hosts-ke
 exit status: 0 stopped on request; 1 unexpected error; 2 invalid arguments or join rejected; 3 startup failed
 """
 
+GATEWAY_EXAMPLES = """\
+examples:
+  elastic-daemon gateway http://127.0.0.1:8000 --port 8080 --gateway-key gateway-key
+  elastic-daemon gateway http://10.0.0.1:8000 http://10.0.0.2:8000 --host 0.0.0.0 --gateway-key gateway-key
+Each daemon needs the same --gateway-key. See docs/gateway.md.
+exit status: 0 stopped on request; 2 invalid arguments; 3 startup failed
+"""
+
 PLAN_EXAMPLES = """\
 examples:
   elastic-daemon plan ./model --data-parallel-size 16 --gpu-memory 80
@@ -224,6 +234,7 @@ def make_parser() -> argparse.ArgumentParser:
 
     _add_drill_command(commands)
     _add_agent_command(commands)
+    _add_gateway_command(commands)
     summary = "check whether this installation can join a running group"
     check = _add_command(commands, "check-upgrade", summary, CHECK_UPGRADE_EXAMPLES)
     check.add_argument("url", metavar="URL", help="the --health-port of a running head or agent")
@@ -397,6 +408,35 @@ def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add("--runtime-dir", default=default_runtime_dir(), metavar="DIR", help="directory for sockets")
 
 
+def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
+    summary = "keep requests alive when a front end or a whole daemon fails"
+    add = _add_command(commands, "gateway", summary, GATEWAY_EXAMPLES).add_argument
+    add("urls", nargs="+", metavar="URL", help="a daemon, or a name with one address for each of several")
+    add("--gateway-key", type=expand_user_path, required=True, metavar="FILE", help="the same file as the daemons'")
+    add("--host", default=Settings.model_fields["host"].default, help="address to listen on (default: %(default)s)")
+    add("--port", type=partial(_parse_integer, 0, 65535), default=8080, metavar="N", help="(default: %(default)s)")
+    workers_help = "processes that share the port (default: %(default)s)"
+    add("--workers", type=partial(_parse_integer, 1, 256), default=1, metavar="N", help=workers_help)
+    for flag, default, meaning in (
+        ("--hold-timeout", GatewayConfig.hold_timeout_s, "seconds that a request waits for a ready daemon"),
+        ("--silence-timeout", GatewayConfig.silence_timeout_s, "seconds after which a silent daemon counts as dead"),
+        ("--shutdown-timeout", GatewayConfig.shutdown_timeout_s, "seconds for requests to finish after SIGTERM"),
+    ):
+        add(flag, type=_parse_seconds, default=default, metavar="S", help=f"{meaning} (default: %(default)g)")
+    for flag, size, meaning in (
+        ("--max-body-size", GatewayConfig.max_body_bytes, "return 413 for larger request bodies"),
+        ("--max-memory", GatewayConfig.max_memory_bytes, "for the bodies and journals of each worker"),
+    ):
+        text = f"{meaning}, in bytes (default: %(default)s)"
+        add(flag, type=partial(_parse_integer, 1024, 1 << 50), default=size, metavar="N", help=text)
+    for flag, meaning in (
+        ("--ssl-certfile", "serve HTTPS with this certificate (PEM)"),
+        ("--ssl-keyfile", "its private key, if not in the same file"),
+        ("--cacert", "for https URLs, trust only the CAs in this PEM file"),
+    ):
+        add(flag, type=expand_user_path, metavar="FILE", help=meaning)
+
+
 def _add_plan_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     plan = _add_command(commands, "plan", "compare redundancy levels by memory and availability", PLAN_EXAMPLES)
     add_autoscale_arguments(plan)
@@ -433,6 +473,12 @@ def _parse_number(text: str) -> int | float:
         return parse_number(text)
     except ValueError:
         raise argparse.ArgumentTypeError(f"expected a number, got {text!r}") from None
+
+
+def _parse_integer(minimum: int, maximum: int, text: str) -> int:
+    if not isinstance(number := _parse_number(text), int) or not minimum <= number <= maximum:
+        raise argparse.ArgumentTypeError(f"expected a whole number from {minimum} to {maximum}, got {text!r}")
+    return number
 
 
 def _parse_rank(text: str) -> int:

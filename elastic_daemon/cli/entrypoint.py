@@ -81,6 +81,10 @@ def _run_command(parser: argparse.ArgumentParser, args: argparse.Namespace) -> i
         from elastic_daemon.cli.commands.agent import run_agent
 
         return run_agent(args)
+    if args.command == "gateway":
+        from elastic_daemon.cli.commands.gateway import run_gateway_command
+
+        return run_gateway_command(args)
     if args.command == "check-upgrade":
         from elastic_daemon.cli.commands.check_upgrade import run_check_upgrade
 

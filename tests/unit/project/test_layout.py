@@ -17,7 +17,7 @@ PACKAGE = ROOT / "elastic_daemon"
 LAYERS = (
     {"cli", "node/zygote"},
     {"head/supervisor", "frontend", "rank"},
-    {"head/master"},
+    {"head/master", "gateway"},
     {"cluster", "vllm_compat"},
     {"node"},
     {"api"},

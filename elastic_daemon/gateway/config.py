@@ -1,0 +1,47 @@
+"""The gateway's settings."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from elastic_daemon.errors import ConfigError
+
+
+class Target(NamedTuple):
+    """One URL of the command line. Each address of its host is an upstream."""
+
+    scheme: str
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, url: str) -> Target:
+        """Raise ConfigError."""
+        try:
+            parts = urlsplit(url)
+            if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0:
+                raise ValueError
+            parts.hostname.encode("idna")
+        except ValueError:
+            raise ConfigError(f"{url}: expected the URL of a daemon, such as http://10.0.0.1:8000") from None
+        if parts.username is not None or parts.path.strip("/") or parts.query or parts.fragment:
+            raise ConfigError(f"{parts.hostname}: give only the scheme, host and port of a daemon")
+        return cls(parts.scheme, parts.hostname, parts.port or (443 if parts.scheme == "https" else 80))
+
+
+@dataclass(frozen=True)
+class GatewayConfig:
+    """`max_memory_bytes` applies to each worker. `upstream_tls` verifies the daemons of https targets."""
+
+    targets: tuple[Target, ...]
+    key: str = field(repr=False)
+    hold_timeout_s: float = 90.0
+    silence_timeout_s: float = 5.0
+    shutdown_timeout_s: float = 600.0
+    max_body_bytes: int = 64 << 20
+    max_memory_bytes: int = 1 << 30
+    tls: ssl.SSLContext | None = None
+    upstream_tls: ssl.SSLContext | None = None

@@ -1,0 +1,100 @@
+"""Real processes die or fall silent under every kind of request, and the clients lose nothing."""
+
+import asyncio
+import contextlib
+import os
+import signal
+
+import pytest
+
+from bench.lib.ports import find_free_ports
+from tests.e2e.gateway.conftest import start_daemon
+from tests.e2e.gateway.sdk_load import KINDS, assert_same_responses, send_all
+from tests.e2e.service_manager import wait_until
+from tests.support import proc
+from tests.support.gateway import Gateway
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+AT_CHUNKS = 5 * sum(kind.streamed for kind in KINDS)
+
+
+@pytest.fixture(scope="module")
+def expected(daemon):
+    return asyncio.run(send_all(daemon.url))
+
+
+def signal_all(pids, number):
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def processes_of(daemon):
+    return [daemon.process.pid, *daemon.descendants()]
+
+
+def assert_nothing_is_lost(gateway, expected, fault, reason):
+    assert_same_responses(asyncio.run(send_all(gateway.url, during=fault, at_chunks=AT_CHUNKS)), expected)
+    assert gateway.count("requests_moved_total", reason=reason) > 0 == gateway.count("requests_lost_total")
+
+
+@pytest.mark.ci
+def test_the_front_end_of_the_only_daemon_is_killed(daemon, expected, tmp_path):
+    pids = daemon.reset().find_processes("front end")
+    with Gateway(tmp_path, daemon.url, "--workers", "2") as gateway:
+        assert_nothing_is_lost(gateway.wait_until_ready(), expected, lambda: signal_all(pids, signal.SIGKILL), "broken")
+
+
+def test_the_master_is_killed_and_the_daemon_restarted(expected, tmp_path, socket_dir):
+    port = "--port", str(find_free_ports(1))
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(start_daemon(socket_dir, "b", *port, free_port=False))
+
+        def kill_and_restart():
+            pids = processes_of(first)
+            first.process.kill()
+            wait_until(lambda: not proc.alive(pids), 60, "the daemon's processes have ended")
+            stack.enter_context(start_daemon(socket_dir, "c", *port, free_port=False))
+
+        with Gateway(tmp_path, first.url) as gateway:
+            assert_nothing_is_lost(gateway.wait_until_ready(), expected, kill_and_restart, "broken")
+
+
+def test_an_api_server_is_killed(expected, tmp_path, socket_dir):
+    with start_daemon(socket_dir, "b", "--api-server-count", "2") as other, Gateway(tmp_path, other.url) as gateway:
+        pids = other.find_processes("API server 0") + other.find_processes("API server 1")
+        assert len(pids) == 2
+        assert_nothing_is_lost(gateway.wait_until_ready(), expected, lambda: signal_all(pids, signal.SIGKILL), "broken")
+
+
+@pytest.mark.parametrize(
+    ("number", "reason"),
+    [pytest.param(signal.SIGKILL, "broken", marks=pytest.mark.ci), (signal.SIGSTOP, "silent")],
+    ids=["killed", "silent"],
+)
+def test_one_of_two_daemons_fails(daemon, expected, tmp_path, socket_dir, number, reason):
+    with start_daemon(socket_dir, "b") as other, Gateway(tmp_path, daemon.reset().url, other.url) as gateway:
+        pids = processes_of(other)
+        try:
+            assert_nothing_is_lost(gateway.wait_until_ready(2), expected, lambda: signal_all(pids, number), reason)
+        finally:
+            signal_all(pids, signal.SIGKILL)
+
+
+def test_a_daemon_dies_and_then_the_front_end_of_the_other(daemon, expected, tmp_path, socket_dir):
+    with start_daemon(socket_dir, "b") as other, Gateway(tmp_path, daemon.reset().url, other.url) as gateway:
+        pids, front_end = processes_of(other), daemon.find_processes("front end")
+
+        def kill_both():
+            signal_all(pids, signal.SIGKILL)
+            daemon.wait_for(lambda: gateway.count("requests_moved_total") and not gateway.count("requests_held"))
+            signal_all(front_end, signal.SIGKILL)
+
+        assert_nothing_is_lost(gateway.wait_until_ready(2), expected, kill_both, "broken")
+
+
+def test_a_stopping_daemon_hands_its_streams_over(daemon, expected, tmp_path, socket_dir):
+    with start_daemon(socket_dir, "b") as other, Gateway(tmp_path, daemon.reset().url, other.url) as gateway:
+        assert_nothing_is_lost(gateway.wait_until_ready(2), expected, other.process.terminate, "stopping")
+        assert other.process.wait(60) == 0
