@@ -12,7 +12,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup drill serve quick test test-all test-newer test-multimodal test-kubernetes
+.PHONY: help setup drill drill-gateway serve quick test test-all test-newer test-multimodal test-kubernetes
 .PHONY: test-cuda-build check format chaos install uninstall clean distclean
 
 # The scripts treat an empty variable as unset.
@@ -27,6 +27,9 @@ setup: ## build or refresh .venv (PYTHON=python3.12 picks a Python)
 
 drill: setup ## kill a rank under load and report the effect on clients (ARGS="...")
 	@exec .venv/bin/elastic-daemon drill $(ARGS)
+
+drill-gateway: setup ## kill a front end and a whole daemon behind a gateway, under load
+	@exec .venv/bin/python -m bench.gateway --rounds 1
 
 serve: setup ## run the daemon (ARGS="...")
 	@exec .venv/bin/elastic-daemon serve $(ARGS)

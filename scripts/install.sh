@@ -30,7 +30,8 @@ CONFDIR="$SYSCONFDIR/elastic-daemon"
 OWN_VENV="$PREFIX/lib/elastic-daemon/venv"
 GPU_NODES="$PREFIX/lib/elastic-daemon/make-gpu-nodes"
 LEFTOVERS="$PREFIX/lib/elastic-daemon/end-leftovers"
-UNITS=(elastic-daemon.service elastic-watchdog.service elastic-gpu-nodes.service elastic-agent.service)
+UNITS=(elastic-daemon.service elastic-watchdog.service elastic-gpu-nodes.service elastic-agent.service
+  elastic-gateway.service)
 RELOAD="$UNITDIR/elastic-daemon.service.d/notify-reload.conf"
 
 # The manual, and the alert rules and dashboard that it links to.
@@ -126,6 +127,7 @@ install_all() {
   put_rendered 0644 systemd/tmpfiles.conf "$TMPFILESDIR/elastic-daemon.conf"
   put_once 0644 systemd/elastic-daemon.toml "$CONFDIR/elastic-daemon.toml"
   put_once 0644 systemd/agent.env "$CONFDIR/agent.env"
+  put_once 0644 systemd/gateway.env "$CONFDIR/gateway.env"
   put_once 0600 systemd/secrets.env "$CONFDIR/secrets.env"
   # systemd-tmpfiles assigns these to the daemon's group, which may not exist yet.
   put_once 0640 systemd/api-keys "$CONFDIR/api-keys"

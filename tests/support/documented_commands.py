@@ -19,6 +19,7 @@ DEPLOYMENT_COMMANDS = (
     "curl -s http://127.0.0.1:8000/metrics | grep elastic_requests_lost_total",
     "curl -s http://127.0.0.1:8000/metrics | grep external_prefix_cache",
     "umask 077 && openssl rand -hex 32 > api-keys && openssl rand -hex 32 > admin-key",
+    "umask 077 && openssl rand -hex 32 > gateway-key",
     "elastic-daemon config",
     "elastic-daemon config --config elastic-daemon.toml",
     "elastic-daemon config --config /etc/elastic-daemon.toml",
@@ -143,6 +144,7 @@ BENCH_SMOKE_ARGS = {
     "bench.parameters": ("--help",),
     "bench.straggler": ("--help",),
     "bench.frontend_restart": ("--help",),
+    "bench.gateway": ("--help",),
     "bench.request_cost": ("--help",),
     "bench.supervisor_restart": ("--help",),
     "bench.tensor_parallel": ("--help",),
@@ -160,6 +162,7 @@ BENCH_SMOKE_ARGS = {
 
 RUN_BY_OTHER_TESTS = (
     (r"elastic-daemon drill --fault corrupt", "tests/e2e/cli/test_drill.py", '"--fault", "corrupt"'),
+    (r"elastic-daemon gateway\b", "bench/lib/gateway.py", '"gateway", "--port"'),
     (r"kill -STOP ", "tests/e2e/gpu_health/test_hung_rank.py", "SIGSTOP"),
     (r"systemd-analyze security", "tests/unit/project/test_units.py", '"systemd-analyze", "security"'),
     (r"systemd-analyze verify", "tests/unit/project/test_units.py", '"systemd-analyze", "verify"'),

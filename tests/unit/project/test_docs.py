@@ -21,6 +21,7 @@ from elastic_daemon.controller.placement import expert_safety, initial, slots_pe
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.controller.recovery.record import RecoveryPhase
 from elastic_daemon.controller.state import NEXT_PHASES, TERMINAL_PHASES, Phase
+from elastic_daemon.gateway.metrics import SharedCounts
 from elastic_daemon.node.runtime.files import SOCKET_NAMES
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
@@ -265,9 +266,10 @@ def test_every_metric_is_documented() -> None:
 
 def test_named_metrics_exist() -> None:
     named = {name for path in DOCUMENTS for name in re.findall(r"\belastic_[a-z_]+\b(?![./])", prose(path))}
-    assert {name.removesuffix("_bucket").removesuffix("_count") for name in named} - {
-        "elastic_daemon"
-    } <= EXPORTED.keys()
+    of_gateway = {sample.name for family in SharedCounts(1).collect([("url", True)]) for sample in family.samples}
+    assert of_gateway <= named
+    others = named - of_gateway - {"elastic_daemon"}
+    assert {name.removesuffix("_bucket").removesuffix("_count") for name in others} <= EXPORTED.keys()
 
 
 def test_every_event_is_documented() -> None:

@@ -74,7 +74,7 @@ def test_install_and_uninstall(line: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("line", matching(SERVE_COMMAND))
 def test_serve_accepts_the_settings(line: str, tmp_path: Path, clean_environment: pytest.MonkeyPatch) -> None:
     write_self_signed(tmp_path)
-    for name in ("api-keys", "admin-key"):
+    for name in ("api-keys", "admin-key", "gateway-key"):
         (tmp_path / name).write_text(f"secret-{name}\n")
     (tmp_path / "model").symlink_to(BUNDLED_MODEL)
     (tmp_path / "elastic-daemon.toml").write_text("survive_losses = 2\n")

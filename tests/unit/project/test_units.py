@@ -33,11 +33,13 @@ pytestmark = pytest.mark.long
 
 UNITS = ("elastic-daemon.service", "elastic-watchdog.service")
 AGENT = "elastic-agent.service"
-SERVICES = (*UNITS, AGENT)
+GATEWAY = "elastic-gateway.service"
+RANK_SERVICES = (*UNITS, AGENT)
+SERVICES = (*RANK_SERVICES, GATEWAY)
 GPU_NODES = "elastic-gpu-nodes.service"
 MAX_EXPOSURE = 2.5
 KEY_FILES = {"api_key_file": "api-keys", "admin_key_file": "admin-key"}
-CONFIGURATION = ("elastic-daemon.toml", "agent.env", "secrets.env", *KEY_FILES.values())
+CONFIGURATION = ("elastic-daemon.toml", "agent.env", "gateway.env", "secrets.env", *KEY_FILES.values())
 """Files that operators edit, which survive upgrades and uninstalls."""
 
 unit = pytest.mark.parametrize("name", UNITS)
@@ -209,7 +211,7 @@ def test_journal_socket_is_reachable(installed: Path, name: str) -> None:
 def test_watchdog_and_device_nodes_start_before_the_ranks(installed: Path) -> None:
     drivers = {"nvidia-persistenced.service", "nvidia-fabricmanager.service", GPU_NODES}
     model = {"network-online.target", "remote-fs.target"}
-    for name, after in zip(SERVICES, ({*model, "elastic-watchdog.service"}, set[str](), model), strict=True):
+    for name, after in zip(RANK_SERVICES, ({*model, "elastic-watchdog.service"}, set[str](), model), strict=True):
         assert set(" ".join(setting(installed, name, "After")).split()) == drivers | after
         assert GPU_NODES in " ".join(setting(installed, name, "Wants")).split(), "After= alone starts nothing"
     assert "network-online.target" in " ".join(setting(installed, UNITS[0], "Wants")).split()
@@ -224,8 +226,8 @@ def test_device_nodes_are_created_without_a_device_policy(installed: Path) -> No
         *map(str.split, setting(installed, GPU_NODES, "CapabilityBoundingSet"))
     )
     assert setting(installed, GPU_NODES, "SystemCallFilter") == ["@system-service @module"]
-    assert set(*map(str.split, setting(installed, GPU_NODES, "Before"))) == set(SERVICES)
-    for name in SERVICES:
+    assert set(*map(str.split, setting(installed, GPU_NODES, "Before"))) == set(RANK_SERVICES)
+    for name in RANK_SERVICES:
         assert setting(installed, name, "DevicePolicy") == ["closed"]
         assert "nvidia-modprobe" not in path_of(installed, name).read_text()
 
@@ -337,6 +339,15 @@ def test_agent_unit_passes_its_settings(installed: Path) -> None:
     arguments = parse_command(Template(command).substitute(given, FIRST_HOST="10.0.0.1:7700", AGENT_FLAGS="--name b"))
     assert (arguments.command, arguments.first, arguments.ranks) == ("agent", "10.0.0.1:7700", 1)
     assert (str(arguments.hosts_key), arguments.name) == (given["HOSTS_KEY"], "b")
+
+
+def test_gateway_runs_with_its_default_settings(installed: Path) -> None:
+    [file] = setting(installed, GATEWAY, "EnvironmentFile")
+    given = dict(re.findall(r"^(\w+)=(.*)$", Path(file).read_text(), re.MULTILINE))
+    [command], [credential] = setting(installed, GATEWAY, "ExecStart"), setting(installed, GATEWAY, "LoadCredential")
+    arguments = parse_command(Template(command).substitute(given))
+    assert (arguments.command, arguments.urls) == ("gateway", ["http://127.0.0.1:8000"])
+    assert str(arguments.gateway_key) == f"%d/{credential.partition(':')[0]}"
 
 
 def test_agent_is_as_hardened_as_the_daemon(installed: Path) -> None:
