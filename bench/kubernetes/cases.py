@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from bench.kubernetes.cluster import AutoscaledRelease, Failure, Release, wait_for
-from bench.kubernetes.report import Target
+from bench.kubernetes.cluster import AutoscaledRelease, Failure, Release, ReplicatedRelease, wait_for
 
 SHARED_SERVICE = "llm"
 OBSERVE_S = 30
@@ -21,10 +20,10 @@ class Case:
 
     title: str
     run: Callable[[Release, str], None]
-    target: Target
+    max_wait_s: float
     needs: str | None = None
     service: str | None = None
-    autoscaled: bool = False  # it gets a release of its own
+    own_release: type[Release] | None = None
 
 
 @contextmanager
@@ -55,6 +54,17 @@ def autoscale(release: Release, _: str) -> None:
     release.follow_gauge(until=release.MIN_WORKERS)
     if restarted := set(release.ranks()) - before:
         raise Failure(f"a worker with a rank was deleted instead of the idle one, and {restarted} had to start")
+
+
+def lose_replica(release: Release, _: str) -> None:
+    cluster, before = release.cluster, {pod.name for pod in release.pods()}
+    cluster.kubectl("rollout", "restart", f"deployment/{release.name}")
+    wait_for("the old pods to be gone", lambda: not before & {pod.name for pod in release.pods()})
+    release.wait_until_whole()
+    old = release.pods()[0]
+    with cluster.fault("power-off", "power-on", str(old.node)):
+        time.sleep(OBSERVE_S)
+    wait_for("Kubernetes to notice the reboot", lambda: old not in release.pods())
 
 
 def install(release: Release, _: str) -> None:
@@ -163,25 +173,28 @@ def switch_release(release: Release, image: str) -> None:
     cluster, new = release.cluster, Release(release.cluster, "green")
     new.deploy(image)
     cluster.helm("test", new.name)
-    cluster.kubectl("set", "selector", "service", SHARED_SERVICE, f"elastic-daemon/clients={new.name}")
-    # Reused connections would stay with the old release for ever. A handover closes them without losing a request.
-    cluster.kubectl("delete", "pod", f"--selector=elastic-daemon/leader={release.name}")
+    cluster.kubectl("set", "selector", "service", SHARED_SERVICE, f"elastic-daemon/gateway={new.name}")
+    # Reused connections would stay with the old release for ever. Stopping its gateways closes them without a loss.
+    cluster.kubectl("delete", "deployment", f"{release.name}-gateway", "--cascade=foreground")
     cluster.helm("uninstall", release.name)
     wait_for("the old pods to be gone", lambda: not release.pods())
 
 
 CASES = {
-    "autoscale": Case("workers follow the load: 2, 3, 2", autoscale, Target(20), autoscaled=True),
-    "install": Case("install and `helm test`", install, Target(5)),
-    "kill-rank": Case("kill a rank", kill_rank, Target(5)),
-    "fail-gpu": Case("fail a GPU; its pod is replaced", fail_gpu, Target(5)),
-    "drain": Case("drain a worker's node", drain_node, Target(5)),
-    "power-off-worker": Case("power off a worker's node", power_off_worker, Target(10), "faults"),
-    "power-off-head": Case("power off the leader's node", power_off_head, Target(20, may_lose=True), "faults"),
-    "partition-head": Case("partition the leader; it returns", partition_head, Target(20, may_lose=True), "faults"),
-    "stop-api": Case(f"stop the API server for {OBSERVE_S} s", stop_api_server, Target(5), "faults"),
-    "roll": Case("roll a compatible image", roll_image, Target(20), "compatible_image"),
-    "refuse": Case("an incompatible image is refused", refuse_image, Target(5), "incompatible_image"),
-    "switch": Case("switch to a second release", switch_release, Target(20), "incompatible_image", SHARED_SERVICE),
+    "autoscale": Case("workers follow the load: 2, 3, 2", autoscale, 20, own_release=AutoscaledRelease),
+    "replicas": Case(
+        "two single pods: restart both, power one off", lose_replica, 12, "faults", None, ReplicatedRelease
+    ),
+    "install": Case("install and `helm test`", install, 5),
+    "kill-rank": Case("kill a rank", kill_rank, 5),
+    "fail-gpu": Case("fail a GPU; its pod is replaced", fail_gpu, 5),
+    "drain": Case("drain a worker's node", drain_node, 5),
+    "power-off-worker": Case("power off a worker's node", power_off_worker, 10, "faults"),
+    "power-off-head": Case("power off the leader's node", power_off_head, 12, "faults"),
+    "partition-head": Case("partition the leader; it returns", partition_head, 12, "faults"),
+    "stop-api": Case(f"stop the API server for {OBSERVE_S} s", stop_api_server, 5, "faults"),
+    "roll": Case("roll a compatible image", roll_image, 20, "compatible_image"),
+    "refuse": Case("an incompatible image is refused", refuse_image, 5, "incompatible_image"),
+    "switch": Case("switch to a second release", switch_release, 20, "incompatible_image", SHARED_SERVICE),
 }
 """In the order in which they run. The last one removes the first release."""

@@ -26,7 +26,7 @@ POLL_S = 1.0
 
 HEADS, WORKERS, SPARES, RANKS_PER_WORKER = 2, 2, 1, 2
 NODES = 1 + HEADS + WORKERS + SPARES
-"""The load and each of a release's pods get their own node, so that a fault hits only one of them."""
+"""Each head and worker gets its own node, so that a fault hits only one. The load shares one with the gateways."""
 HOSTNAME = "kubernetes.io/hostname"
 HOSTS_GAUGE = "elastic_autoscale_recommended_hosts"
 
@@ -200,12 +200,13 @@ class Release:
             "gpus": WORKERS * RANKS_PER_WORKER,
             "gpusPerNode": RANKS_PER_WORKER,
             "secrets": {"apiKey": "clients"},
-            "timeouts": {"shutdown": 30},
+            "timeouts": {"shutdown": 10},
+            "gateway": _placed_on(hostnames[:1]),
             "head": {"replicas": HEADS, **_placed_on(hostnames[1 : 1 + HEADS])},
             "worker": {"spares": SPARES, **_placed_on(hostnames[1 + HEADS : NODES])},
         }
 
-    def pods(self, component: str = "head,worker") -> list[Pod]:
+    def pods(self, component: str = "head,worker,daemon") -> list[Pod]:
         return self.cluster.pods(f"app.kubernetes.io/instance={self.name},app.kubernetes.io/component in ({component})")
 
     def leader(self) -> Pod:
@@ -218,8 +219,8 @@ class Release:
         return json.loads(self.read(route))
 
     def read(self, route: str) -> str:
-        """Ask the clients' Service, from the load's pod."""
-        url = f"http://{self.name}:8000{route}"
+        """Ask the daemon, from the load's pod."""
+        url = f"http://{self.name}-daemon:8000{route}"
         return self.cluster.kubectl("exec", "load", "--", "python", "-c", GET_ROUTE, url)
 
     def ranks(self) -> list[tuple[str, int]]:
@@ -281,6 +282,20 @@ class AutoscaledRelease(Release):
 
     def wait_until_whole(self) -> None:
         self.follow_gauge(until=self.MIN_WORKERS)
+
+
+class ReplicatedRelease(Release):
+    """Two single pods on different nodes."""
+
+    REPLICAS = 2
+
+    def _values(self, image: str) -> dict[str, Any]:
+        values = super()._values(image)
+        worker = _placed_on(self.cluster.hostnames[1:NODES])
+        return values | {"gpus": RANKS_PER_WORKER, "gpusPerNode": 0, "replicas": self.REPLICAS, "worker": worker}
+
+    def wait_until_whole(self) -> None:
+        wait_for("all pods to be ready", lambda: [pod.ready for pod in self.pods()] == [True] * self.REPLICAS)
 
 
 def _placed_on(hostnames: list[str]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from bench.kubernetes.cases import CASES, SHARED_SERVICE, Case
-from bench.kubernetes.cluster import AutoscaledRelease, Cluster, Failure, Release, wait_for
+from bench.kubernetes.cluster import Cluster, Failure, Release, wait_for
 from bench.kubernetes.report import Result, render_table
 from bench.lib.cli import EXIT_INTERRUPTED, EXIT_STATUS_HELP, log_progress, make_base_parser, write_json
 from bench.lib.log_errors import find_logged_errors
@@ -90,7 +90,7 @@ def install(release: Release) -> None:
     log_progress(f"installed in {time.monotonic() - started:.0f} s")
 
 
-def run_autoscaled_case(release: Release, name: str, result: Result) -> None:
+def run_case_alone(release: Release, name: str, result: Result) -> None:
     install(release)
     run_case(release, name, CASES[name], "", result)
     release.cluster.helm("uninstall", release.name)
@@ -106,8 +106,8 @@ def run_cases(args: argparse.Namespace, results: dict[str, Result]) -> None:
             case = CASES[name]
             if case.needs and not getattr(args, case.needs):
                 result.not_run = f"needs --{case.needs.replace('_', '-')}"
-            elif case.autoscaled:
-                run_autoscaled_case(AutoscaledRelease(cluster, name), name, result)
+            elif case.own_release is not None:
+                run_case_alone(case.own_release(cluster, name), name, result)
             else:
                 if not is_installed:
                     install(release)
@@ -119,7 +119,9 @@ def run_cases(args: argparse.Namespace, results: dict[str, Result]) -> None:
 def main(argv: list[str] | None = None) -> int:
     args = make_parser().parse_args(argv)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that faults are undone, and the namespace deleted
-    results = {name: Result(c.title, c.target, not_run="stopped") for name, c in CASES.items() if name in args.cases}
+    results = {
+        name: Result(c.title, c.max_wait_s, not_run="stopped") for name, c in CASES.items() if name in args.cases
+    }
     status = 0
     try:
         run_cases(args, results)

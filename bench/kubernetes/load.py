@@ -22,6 +22,8 @@ from elastic_daemon.settings.schema import api_key_header
 
 INTERVAL_S = 0.5
 TOKENS = 48
+LONG_TOKENS, LONG_EVERY = 960, 25
+"""Some answers outlast the daemon's shutdown timeout. The model has no known answer for most of their tokens."""
 SURGE_CLIENTS = 24
 TIMEOUT = httpx.Timeout(45, connect=5)
 """A client hears nothing when its peer's node dies."""
@@ -46,16 +48,18 @@ def task(number: int) -> tuple[str, str]:
     return f"count {first} to {numbers[-1]} by {step} =", "".join(f" {n}" for n in numbers)[:TOKENS]
 
 
-def judge(stream: StreamResult, answer: str) -> Request:
+def judge(stream: StreamResult, answer: str, tokens: int) -> Request:
     """A failed stream may be short, but what it delivered must be right."""
-    expected = answer if stream.error is None else answer[: len(stream.text)]
+    text = stream.text[:TOKENS]
+    expected = answer if stream.error is None else answer[: len(text)]
     first, last = (stream.arrivals[0], stream.arrivals[-1]) if stream.arrivals else (None, None)
-    return Request(stream.started, first, last, stream.longest_gap(), stream.error, stream.text != expected)
+    is_wrong = text != expected or (stream.error is None and len(stream.token_ids) != tokens)
+    return Request(stream.started, first, last, stream.longest_gap(), stream.error, is_wrong)
 
 
-async def send(client: httpx.AsyncClient, number: int) -> None:
+async def send(client: httpx.AsyncClient, number: int, tokens: int = TOKENS) -> None:
     prompt, answer = task(number)
-    print(json.dumps(asdict(judge(await run_stream(client, prompt, TOKENS), answer))), flush=True)
+    print(json.dumps(asdict(judge(await run_stream(client, prompt, tokens), answer, tokens))), flush=True)
 
 
 def make_client(url: str, idle_connections: int) -> httpx.AsyncClient:
@@ -81,7 +85,8 @@ async def run(url: str) -> None:
     loop.add_signal_handler(signal.SIGUSR2, calm.set)
     async with make_client(url, 0) as closing, make_client(url, 100) as reusing, asyncio.TaskGroup() as requests:
         for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
-            requests.create_task(send(reusing if number % 2 else closing, number))
+            tokens = LONG_TOKENS if number % LONG_EVERY == 1 else TOKENS
+            requests.create_task(send(reusing if number % 2 else closing, number, tokens))
             await asyncio.sleep(INTERVAL_S)
 
 

@@ -9,18 +9,12 @@ from dataclasses import dataclass, field
 from bench.kubernetes.load import Request
 
 
-@dataclass(frozen=True)
-class Target:
-    """With `may_lose`, requests may fail, but none that starts more than `outage_s` after the fault."""
-
-    outage_s: float
-    may_lose: bool = False
-
-
 @dataclass
 class Result:
+    """No request may be lost, nor wait longer than `max_wait_s` for a token."""
+
     title: str
-    target: Target
+    max_wait_s: float
     requests: list[Request] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     not_run: str | None = None
@@ -30,14 +24,12 @@ class Result:
             return []
         if not self.requests:
             return self.problems or ["no request was sent"]
-        found, limit = list(self.problems), self.target.outage_s
+        found = list(self.problems)
         if wrong := sum(request.wrong for request in self.requests):
             found.append(f"{wrong} requests got wrong tokens")
-        if (failed := lost(self.requests)) and not self.target.may_lose:
+        if failed := lost(self.requests):
             found.append(f"{len(failed)} requests were lost, the first with {failed[0].error}")
-        elif failed and (late := failed[-1].started - min(map(_waiting_since, failed))) > limit:
-            found.append(f"a request was lost {late:.1f} s after the fault, with {failed[-1].error}")
-        if (seconds := max(outage(self.requests), pause(self.requests))) > limit:
+        if (seconds := max(outage(self.requests), pause(self.requests))) > self.max_wait_s:
             found.append(f"clients waited {seconds:.1f} s")
         return found
 
@@ -71,9 +63,8 @@ def pause(requests: Sequence[Request]) -> float:
 def render_table(results: Sequence[Result]) -> str:
     rows = [("case", "requests", "lost", "outage, s", "longest pause, s", "target", "result"), ("---",) * 7]
     for result in results:
-        requests, target = result.requests, result.target
+        requests, goal = result.requests, f"{result.max_wait_s:g} s"
         figures = (len(requests), len(lost(requests)), f"{outage(requests):.1f}", f"{pause(requests):.1f}")
-        goal = f"{target.outage_s:g} s" + ("" if target.may_lose else ", none lost")
         verdict = f"not run: {result.not_run}" if result.not_run else "FAILED" if result.failures() else "passed"
         rows.append((result.title, *(map(str, figures) if requests else ("",) * 4), goal, verdict))
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)

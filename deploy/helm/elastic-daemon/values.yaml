@@ -9,6 +9,8 @@ device: cuda
 gpus: 0
 # 0 runs everything in one pod. Otherwise heads without GPUs, and gpus / gpusPerNode worker pods on different nodes.
 gpusPerNode: 0
+# Without gpusPerNode: independent pods with `gpus` GPUs each, behind gateways. Requests survive the loss of one.
+replicas: 1
 # GPUs per rank.
 tensorParallelSize: 1
 # With gpusPerNode: how many worker nodes can be lost at once. More costs GPU memory (`elastic-daemon plan`).
@@ -43,8 +45,10 @@ image:
 
 # In seconds. The pods' grace periods follow from them.
 timeouts:
-  # For running requests to finish when a head or the single pod stops. Longer ones are cut.
+  # For running requests to finish when a head or the single pod stops. Without gateways, longer ones are cut.
   shutdown: 60
+  # For running requests to finish when a gateway stops. Longer ones are cut.
+  gateway: 600
   # For a request to wait while nothing is served. With gpusPerNode, at least shutdown + 30.
   hold: 90
   # For a stopping worker to move its requests and experts away. At least shutdown + 10.
@@ -63,6 +67,8 @@ secrets:
   adminKey: ""
   # Entry `hosts.pem`: authenticates heads and workers to each other (docs/hosts.md#start).
   hostsKey: ""
+  # Entry `gateway-key`: lets gateways resume streams.
+  gatewayKey: ""
   # Entry `token`: for gated models. Never generated.
   huggingFaceToken: ""
 
@@ -98,6 +104,22 @@ head:
   env: []
   resources:
     requests: {cpu: 1, memory: 3Gi}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  podAnnotations: {}
+  podLabels: {}
+
+# The pods that hold the clients' connections, so that requests survive the loss of a head or a daemon (docs/gateway.md).
+# A connection dies with its gateway's node, so place them on your most stable nodes, or on those of your ingress.
+gateway:
+  # true, false, or auto: with gpusPerNode or several replicas. A rolling update cannot add or remove the gateways.
+  enabled: auto
+  replicas: 2
+  # Flags of `elastic-daemon gateway`, such as [--workers=4].
+  extraArgs: []
+  resources:
+    requests: {cpu: 500m, memory: 256Mi}
   nodeSelector: {}
   tolerations: []
   affinity: {}

@@ -12,7 +12,7 @@ from bench.kubernetes import cluster, command, load
 from bench.kubernetes.cases import CASES
 from bench.kubernetes.cluster import Cluster, Failure, Pod
 from bench.kubernetes.load import Request
-from bench.kubernetes.report import Result, Target, outage
+from bench.kubernetes.report import Result, outage
 from elastic_daemon import __version__
 from elastic_daemon.cli.drill.report import StreamResult
 from tests.support.documents import ROOT
@@ -26,8 +26,8 @@ def failed(started, last=None):
     return Request(started, last, last, 0.0, "ReadTimeout", False)
 
 
-def failures(requests, may_lose=False):
-    return Result("case", Target(20, may_lose), requests).failures()
+def failures(requests):
+    return Result("case", 20, requests).failures()
 
 
 @pytest.mark.parametrize(
@@ -44,10 +44,8 @@ def test_outage(requests, seconds):
     assert outage(requests) == pytest.approx(seconds)
 
 
-def test_a_lost_request_is_accepted_only_by_a_case_that_may_lose_it():
-    requests = [served(0), failed(1, last=2), failed(10), served(15)]
-    assert failures(requests)
-    assert not failures(requests, may_lose=True)
+def test_met_target():
+    assert not failures([served(0), served(1, wait=19, pause=19)])
 
 
 @pytest.mark.parametrize(
@@ -56,20 +54,20 @@ def test_a_lost_request_is_accepted_only_by_a_case_that_may_lose_it():
         [],
         [served(0, wrong=True)],
         [served(0, pause=21)],
-        [failed(0), served(21)],
-        [failed(0), served(5), failed(30), served(31)],  # a second loss, as when an old leader takes clients back
+        [served(0, wait=21)],
+        [failed(0), served(1)],
     ],
 )
 def test_missed_targets(requests):
-    assert failures(requests, may_lose=True)
+    assert failures(requests)
 
 
 @pytest.mark.parametrize(
     ("text", "error", "wrong"), [(" 2 3", None, False), (" 2", None, True), (" 2", "cut", False), (" 3", "cut", True)]
 )
 def test_tokens_are_checked_even_in_a_failed_stream(text, error, wrong):
-    stream = StreamResult("", (), text, None, None, error, 0, 1, (0.5,))
-    assert load.judge(stream, " 2 3").wrong is wrong
+    stream = StreamResult("", tuple(text.encode()), text, None, None, error, 0, 1, (0.5,))
+    assert load.judge(stream, " 2 3", 4).wrong is wrong
 
 
 def test_a_terminating_pod_is_not_ready():

@@ -83,7 +83,17 @@ VLLM_FLAGS = {
 OTHER_TOOLS_FLAGS = {
     *("--create", "--durations", "--hypothesis-profile", "--from-file", "--local-dir", "--no-deps"),
     *("--extra", "--extra-index-url", "--gpus", "--no-annotate", "--python-version", "--shm-size", "--stop-timeout"),
-    *("--build-arg", "--labels", "--logs", "--reset-then-reuse-values", "--secret", "--set", "--target", "--wait"),
+    *(
+        "--cascade",
+        "--build-arg",
+        "--labels",
+        "--logs",
+        "--reset-then-reuse-values",
+        "--secret",
+        "--set",
+        "--target",
+        "--wait",
+    ),
 }
 """Flags of systemd-tmpfiles, pytest, kubectl, helm, docker, hf, pip and uv."""
 

@@ -32,7 +32,9 @@ from tests.unit.settings.test_joined_flags import JOINED, VALID
 ALERTS = ROOT / "deploy" / "prometheus" / "alerts.yml"
 
 CPU = "image.repository=elastic-daemon,device=cpu,gpus=4"
-EXISTING_SECRETS = "secrets.apiKey=a,secrets.adminKey=b,secrets.hostsKey=c,secrets.huggingFaceToken=d"
+EXISTING_SECRETS = (
+    "secrets.apiKey=a,secrets.adminKey=b,secrets.hostsKey=c,secrets.huggingFaceToken=d,secrets.gatewayKey=e"
+)
 CUSTOMIZED = ",".join((
     MULTI, EXISTING_SECRETS, "tensorParallelSize=2,surviveNodes=2,worker.spares=1,head.replicas=1",
     "timeouts.shutdown=300,timeouts.hold=400,timeouts.drain=500,fullnameOverride=other,service.port=80",
@@ -43,10 +45,20 @@ CUSTOMIZED = ",".join((
     "worker.nodeSelector.gpu=h200,worker.tolerations[0].operator=Exists,head.tolerations[0].operator=Exists",
     "worker.podLabels.team=a,head.podAnnotations.note=b,service.annotations.note=c,worker.resources.limits.memory=1Ti",
     "head.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].topologyKey=zone",
+    "gateway.extraArgs={--workers=2},gateway.tolerations[0].operator=Exists,gateway.podAnnotations.note=d",
     "networkPolicy.clients[0].podSelector.matchLabels.app=gateway",
 ))  # fmt: skip
 KEDA = f"{AUTOSCALED},autoscale.scaler=keda,worker.spares=1"
-MODES = {"single": SINGLE, "multi": MULTI, "cpu": CPU, "cpu-multi": f"{CPU},gpusPerNode=2", "customized": CUSTOMIZED}
+REPLICAS, DIRECT = f"{SINGLE},replicas=3", f"{MULTI},gateway.enabled=false"
+MODES = {
+    "replicas": REPLICAS,
+    "direct": DIRECT,
+    "single": SINGLE,
+    "multi": MULTI,
+    "cpu": CPU,
+    "cpu-multi": f"{CPU},gpusPerNode=2",
+    "customized": CUSTOMIZED,
+}
 
 each_mode = pytest.mark.parametrize("values", MODES.values(), ids=MODES)
 each_multi_node_mode = pytest.mark.parametrize("values", [MULTI, CUSTOMIZED], ids=["multi", "customized"])
@@ -75,6 +87,11 @@ def settings_of(pod: dict[str, Any], directory: Path) -> Settings:
     engine_flags, own = partition_flags(words, {"--tensor-parallel-size"})
     flags = {name: value for name, value in parse(list(own)).items() if value is not None and name != "command"}
     return SettingsSources({**flags, "engine_flags": engine_flags}, environ={}).load().settings
+
+
+def deployments(values):
+    found = of_kind(values, "Deployment")
+    return {one["spec"]["selector"]["matchLabels"]["app.kubernetes.io/component"]: one for one in found}
 
 
 def ports_of(pod: dict[str, Any]) -> dict[str, int]:
@@ -138,14 +155,14 @@ def test_heads_and_workers_agree(values: str, ranks: int, losses: int, workers: 
     settings, agent = settings_of(head, tmp_path), parse(arguments_of(worker))
     assert (settings.data_parallel_size, settings.local_ranks, settings.losses_to_survive) == (ranks, 0, losses)
     assert (agent["ranks"], agent["device"], agent["name"]) == (settings.ranks_per_node, settings.device, "node-1")
-    assert [deployment["spec"]["replicas"] for deployment in of_kind(values, "Deployment")][1] == workers
+    assert deployments(values)["worker"]["spec"]["replicas"] == workers
     assert "limits" not in container_of(head)["resources"]
     assert container_of(worker)["resources"]["limits"]["nvidia.com/gpu"] == 8
     assert ports_of(worker) == {"health": agent["health_port"]}
     assert ports_of(head) == {"http": settings.port, "health": settings.health_port, "agents": 7700}
     assert settings.hosts_listen == "10.0.0.1:7700"
 
-    clients, agents = of_kind(values, "Service")
+    _, agents, clients = of_kind(values, "Service")
     assert agent["first"] == f"{agents['metadata']['name']}.ns.svc:{agents['spec']['ports'][0]['port']}"
     assert clients["spec"]["selector"] == {"elastic-daemon/clients": settings.leader_lease}
     assert agents["spec"]["selector"] == {"elastic-daemon/leader": settings.leader_lease}
@@ -156,12 +173,36 @@ def test_heads_and_workers_agree(values: str, ranks: int, losses: int, workers: 
     assert worker["spec"]["terminationGracePeriodSeconds"] >= agent["drain_timeout"] + EXIT_TIMEOUT_S
 
 
+@pytest.mark.parametrize("values", [MULTI, CUSTOMIZED, REPLICAS, f"{SINGLE},gateway.enabled=true"])
+def test_clients_reach_the_daemons_through_gateways(values, tmp_path):
+    found, (clients, *_, daemons) = pods(values), of_kind(values, "Service")
+    gateway, settings = (
+        parse(arguments_of(found["gateway"])),
+        settings_of(found.get("head") or found["daemon"], tmp_path),
+    )
+    assert selected(values, clients["spec"]["selector"]) == {"gateway"}
+    assert ports_of(found["gateway"]) == {"http": gateway["port"]}
+    assert gateway["urls"] == [f"http://{daemons['metadata']['name']}.ns.svc:{settings.port}"]
+    assert (daemons["spec"].get("clusterIP") == "None") == ("daemon" in found)
+    assert settings.gateway_secret == (tmp_path / gateway["gateway_key"].name).read_text()
+    assert found["gateway"]["spec"]["terminationGracePeriodSeconds"] > gateway["shutdown_timeout"] + 10
+    [keys] = found["gateway"]["spec"]["volumes"]
+    assert len(keys["projected"]["sources"]) == 1, "a gateway needs no other key"
+
+
+def test_without_gateways_clients_reach_the_leader(tmp_path):
+    clients, _ = of_kind(DIRECT, "Service")
+    assert clients["spec"]["selector"] == {"elastic-daemon/clients": "llm"}
+    assert "gateway" not in pods(DIRECT) and settings_of(pods(DIRECT)["head"], tmp_path).gateway_key is None
+
+
 @each_multi_node_mode
 def test_a_disruption_takes_at_most_one_head_and_one_worker(values: str) -> None:
     budgets = [budget["spec"] for budget in of_kind(values, "PodDisruptionBudget")]
     assert [(selected(values, budget["selector"]["matchLabels"]), budget["maxUnavailable"]) for budget in budgets] == [
         ({"head"}, 1),
         ({"worker"}, 1),
+        ({"gateway"}, 1),
     ]
     assert budgets[1]["unhealthyPodEvictionPolicy"] == "IfHealthyBudget", "an unready worker may still hold experts"
     for name in ("head", "worker"):
@@ -173,17 +214,15 @@ def test_a_disruption_takes_at_most_one_head_and_one_worker(values: str) -> None
 
 @each_mode
 def test_a_rollout_leaves_a_pod_running(values: str) -> None:
-    for deployment in of_kind(values, "Deployment"):
+    for name, deployment in deployments(values).items():
         unavailable = deployment["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"]
-        assert unavailable == min(1, deployment["spec"]["replicas"] - 1)
+        assert unavailable == (0 if name == "gateway" else min(1, deployment["spec"]["replicas"] - 1))
 
 
 def test_accepting_an_outage_skips_the_check_and_replaces_all_pods() -> None:
     values = f"{MULTI},upgrade.acceptOutage=true"
     assert of_kind(MULTI, "Job") and not of_kind(values, "Job")
-    assert [deployment["spec"]["strategy"] for deployment in of_kind(values, "Deployment")] == [
-        {"type": "Recreate"}
-    ] * 2
+    assert [deployments(values)[name]["spec"]["strategy"] for name in ("head", "worker")] == [{"type": "Recreate"}] * 2
 
 
 def test_workers_restart_for_a_new_model_but_not_for_a_spare() -> None:
@@ -236,10 +275,11 @@ def test_monitoring_has_the_project_s_alerts() -> None:
     assert rule["spec"] == yaml.safe_load(ALERTS.read_text())
 
     values = f"{MULTI},prometheusRule.enabled=true,serviceMonitor.enabled=true,serviceMonitor.labels.release=prometheus"
-    [monitor], [rule] = of_kind(values, "ServiceMonitor"), of_kind(values, "PrometheusRule")
+    [monitor, _], [rule] = of_kind(values, "ServiceMonitor"), of_kind(values, "PrometheusRule")
     assert monitor["metadata"]["labels"]["release"] == "prometheus"
     wanted = monitor["spec"]["selector"]["matchLabels"].items()
     [service] = (service for service in of_kind(values, "Service") if wanted <= service["metadata"]["labels"].items())
+    assert service["spec"]["selector"] == {"elastic-daemon/clients": "llm"}
     [endpoint] = monitor["spec"]["endpoints"]
     assert endpoint["port"] == service["spec"]["ports"][0]["name"] == "http"
     target = ",".join(f'{each["targetLabel"]}="{each["replacement"]}"' for each in endpoint["relabelings"])
@@ -264,16 +304,16 @@ def test_autoscaled_group(values: str, mode: str, sizes: tuple[int, ...], reserv
 
 def test_only_the_scaler_sets_the_number_of_workers() -> None:
     external = f"{KEDA},autoscale.scaler=external"
-    replicas = [of_kind(values, "Deployment")[1]["spec"].get("replicas") for values in (AUTOSCALED, KEDA, external)]
+    replicas = [deployments(values)["worker"]["spec"].get("replicas") for values in (AUTOSCALED, KEDA, external)]
     assert replicas == [4, None, None]
     assert not of_kind(AUTOSCALED, "ScaledObject") and not of_kind(external, "ScaledObject")
 
-    [scaled], (_, workers) = of_kind(KEDA, "ScaledObject"), of_kind(KEDA, "Deployment")
+    [scaled], workers = of_kind(KEDA, "ScaledObject"), deployments(KEDA)["worker"]
     spec, [trigger] = scaled["spec"], scaled["spec"]["triggers"]
     assert spec["scaleTargetRef"]["name"] == workers["metadata"]["name"]
     assert (spec["minReplicaCount"], spec["maxReplicaCount"]) == (3, 5)
     assert spec["advanced"]["scalingModifiers"]["formula"] == f"{trigger['name']} + 1"
-    assert trigger["metadata"]["url"] == "http://llm.ns.svc:8000/metrics"
+    assert trigger["metadata"]["url"] == "http://llm-daemon.ns.svc:8000/metrics"
     assert trigger["metadata"]["valueLocation"] == HOSTS_GAUGE
     [policy] = spec["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]["scaleDown"]["policies"]
     assert policy["value"] == 1
@@ -292,6 +332,10 @@ def test_only_the_scaler_sets_the_number_of_workers() -> None:
         ("image.repository=", "image.repository:"),
         ("image.repository=daemon:1", "image.repository:"),
         ("fullnameOverride=qwen3.5", "fullnameOverride:"),
+        ("replicas=2", "replicas:"),
+        ("gpusPerNode=0,replicas=2,gateway.enabled=false", "replicas:"),
+        ("secrets.apiKey=a,secrets.adminKey=b,secrets.hostsKey=c", "secrets.gatewayKey:"),
+        ("gateway.extraArgs={--port=1}", "gateway.extraArgs:"),
         ("gpus=20", "gpusPerNode:"),
         ("gpusPerNode=0,worker.spares=1", "gpusPerNode:"),
         ("tensorParallelSize=3", "tensorParallelSize:"),

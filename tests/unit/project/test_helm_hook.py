@@ -100,6 +100,13 @@ def test_a_single_pod_can_change_its_model_but_not_its_mode(head: Head) -> None:
     assert obstacle(head, SINGLE, MULTI)
 
 
+def test_gateways_cannot_come_or_go_in_a_rolling_update(head: Head) -> None:
+    assert obstacle(head, f"{SINGLE},replicas=2", f"{SINGLE},replicas=3") is None
+    assert "gateway" in obstacle(head, SINGLE, f"{SINGLE},replicas=2")
+    assert "gateway" in obstacle(head, MULTI, f"{MULTI},gateway.enabled=false")
+    assert "gateway" in obstacle(head, MULTI, f"{MULTI},secrets.gatewayKey=other")
+
+
 def test_a_release_that_does_not_serve_can_be_fixed(head: Head) -> None:
     head.routes.clear()
     assert obstacle(head, MULTI, f"{MULTI},model=org/other", is_down=True) is None

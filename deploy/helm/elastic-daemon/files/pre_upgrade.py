@@ -43,10 +43,14 @@ def find_obstacle(env: dict[str, str]) -> str | None:
     old, new = json.loads(env["OLD_SETTINGS"]), json.loads(env["NEW_SETTINGS"])
     if env["IS_DOWN"]:  # the chart then replaces all pods at once
         return "requests are served, but no pod with ranks is ready to roll" if is_serving(env["CLIENTS_URL"]) else None
-    if not old["gpusPerNode"] and not new["gpusPerNode"]:  # a new single pod shares nothing with the old one
+    is_single = not old["gpusPerNode"] and not new["gpusPerNode"]  # a new single pod shares only the gateways
+    old.setdefault("gateway", "off")
+    changed = [name for name in (["gateway"] if is_single else new) if old.get(name, new[name]) != new[name]]
+    if changed:
+        changes = ", ".join(f"{name} ({old[name]!r} to {new[name]!r})" for name in changed)
+        return f"old and new pods cannot serve together after a change of {changes}"
+    if is_single:
         return None
-    if changes := [f"{name} ({old[name]!r} to {new[name]!r})" for name in new if old.get(name, new[name]) != new[name]]:
-        return f"old and new pods cannot form one group after a change of {', '.join(changes)}"
     if (status := check_image(env["HEALTH_URL"])) == UNREACHABLE:
         return "no head responds, so the image cannot be checked"
     return "the new image cannot join the running group" if status else None

@@ -10,6 +10,22 @@
 http://{{ include "elastic-daemon.name" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}
 {{- end }}
 
+{{/* Not empty if clients connect through gateways. */}}
+{{- define "elastic-daemon.hasGateways" -}}
+{{- $enabled := .Values.gateway.enabled }}
+{{- if kindIs "string" $enabled }}{{ $enabled = or .Values.gpusPerNode (gt (int .Values.replicas) 1) }}{{ end }}
+{{- if $enabled }}true{{ end }}
+{{- end }}
+
+{{/* Bypasses the gateways. */}}
+{{- define "elastic-daemon.daemonUrl" -}}
+{{- if include "elastic-daemon.hasGateways" . -}}
+http://{{ include "elastic-daemon.name" . }}-daemon.{{ .Release.Namespace }}.svc:8000
+{{- else }}
+{{- include "elastic-daemon.url" . }}
+{{- end }}
+{{- end }}
+
 {{/* Selects all pods of the release. */}}
 {{- define "elastic-daemon.selector" -}}
 app.kubernetes.io/name: elastic-daemon
@@ -54,6 +70,8 @@ labels:
 {{- /* These decide the ranks' expert slots and the initial size. The other autoscale values concern only the head. */}}
 {{- $_ := set $settings "autoscale.minGpus" .Values.autoscale.minGpus }}
 {{- $_ := set $settings "autoscale.scaler" (ternary "none" "keda or external" (eq .Values.autoscale.scaler "none")) }}
+{{- $gateway := print "key: " (.Values.secrets.gatewayKey | default "generated") }}
+{{- $_ := set $settings "gateway" (ternary "off" $gateway (empty (include "elastic-daemon.hasGateways" .))) }}
 {{- set $settings "secrets.hostsKey" (.Values.secrets.hostsKey | default "") | toJson }}
 {{- end }}
 
@@ -114,6 +132,9 @@ strategy:
 - --port=8000
 - --api-key-file=/etc/elastic-daemon/api-key
 - --admin-key-file=/etc/elastic-daemon/admin-key
+{{- if include "elastic-daemon.hasGateways" . }}
+- --gateway-key=/etc/elastic-daemon/gateway-key
+{{- end }}
 - --shutdown-timeout={{ int .Values.timeouts.shutdown }}
 - --hold-timeout={{ int .Values.timeouts.hold }}
 {{- range .Values.extraArgs }}

@@ -1,4 +1,4 @@
-{{/* The fields that every pod has, including hooks. Takes (list $ POD_VALUES), which is `head` or `worker`. */}}
+{{/* The fields that every pod has, including hooks. Takes (list $ POD_VALUES), such as `head`. */}}
 {{- define "elastic-daemon.podBasics" -}}
 {{- $ := first . -}}
 # A Service named `elastic` would set ELASTIC_PORT.
@@ -19,15 +19,29 @@ securityContext: {{ toJson .Values.securityContext }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
+{{/* Takes (list $ MORE_TOLERATIONS). */}}
+{{- define "elastic-daemon.tolerations" -}}
+{{- $ := first . }}
+{{- range list "unreachable" "not-ready" }}
+- key: node.kubernetes.io/{{ . }}
+  operator: Exists
+  effect: NoExecute
+  tolerationSeconds: {{ int $.Values.timeouts.nodeLoss }}
+{{- end }}
+{{- range last . }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{/* A volume of key files. Takes (list $ NAME_IN_VALUES...). The daemon refuses a key that everyone can read. */}}
 {{- define "elastic-daemon.keysVolume" -}}
 {{- $ := first . -}}
-{{- $files := dict "apiKey" "api-key" "adminKey" "admin-key" "hostsKey" "hosts.pem" -}}
+{{- $files := dict "apiKey" "api-key" "adminKey" "admin-key" "hostsKey" "hosts.pem" "gatewayKey" "gateway-key" -}}
 name: keys
 projected:
   defaultMode: 288  # 0440
   sources:
-    {{- range rest . }}
+    {{- range ternary (without (rest .) "gatewayKey") (rest .) (empty (include "elastic-daemon.hasGateways" $)) }}
     - secret:
         name: {{ include "elastic-daemon.secretName" (list $ .) | quote }}
         items: [{key: {{ get $files . }}, path: {{ get $files . }}}]
@@ -49,7 +63,7 @@ labels, args (YAML), keys (names in `secrets`), gpus, ports (by name), probePort
   {{- $tolerations = append $tolerations (dict "key" $.Values.gpuResource "operator" "Exists" "effect" "NoSchedule") }}
 {{- end }}
 {{- $affinity := deepCopy (.values.affinity | default dict) }}
-{{- if $.Values.gpusPerNode }}
+{{- if or $.Values.gpusPerNode (gt (int $.Values.replicas) 1) }}
   {{- /* Two pods on one node would be lost together, and agents are named after their node. */}}
   {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
   {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $selector) }}
@@ -81,16 +95,7 @@ spec:
   {{- with $affinity }}
   affinity: {{- toYaml . | nindent 4 }}
   {{- end }}
-  tolerations:
-    {{- range list "unreachable" "not-ready" }}
-    - key: node.kubernetes.io/{{ . }}
-      operator: Exists
-      effect: NoExecute
-      tolerationSeconds: {{ int $.Values.timeouts.nodeLoss }}
-    {{- end }}
-    {{- range $tolerations }}
-    - {{ toJson . }}
-    {{- end }}
+  tolerations: {{- include "elastic-daemon.tolerations" (list $ $tolerations) | trim | nindent 4 }}
   containers:
     - name: {{ .component }}
       {{- include "elastic-daemon.containerBasics" $ | nindent 6 }}

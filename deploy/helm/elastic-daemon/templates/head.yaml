@@ -30,7 +30,7 @@ spec:
     {{- include "elastic-daemon.pod" (dict
       "root" . "component" "head" "values" .Values.head
       "labels" (dict "elastic-daemon/lease" (include "elastic-daemon.name" .))
-      "args" (include "elastic-daemon.headArgs" .) "keys" (list "apiKey" "adminKey" "hostsKey")
+      "args" (include "elastic-daemon.headArgs" .) "keys" (list "apiKey" "adminKey" "hostsKey" "gatewayKey")
       "ports" (dict "http" 8000 "health" 8001 "agents" 7700) "probePort" "health" "readyFailures" 2
       "gracePeriod" (add $handover 20)
     ) | nindent 4 }}

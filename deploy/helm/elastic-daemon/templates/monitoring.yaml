@@ -1,4 +1,6 @@
 {{- $instance := print .Release.Namespace "/" (include "elastic-daemon.name" .) }}
+{{- $hasGateways := not (empty (include "elastic-daemon.hasGateways" .)) }}
+{{- $several := gt (int .Values.replicas) 1 }}
 {{- if .Values.serviceMonitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1
@@ -10,14 +12,36 @@ metadata:
     {{- end }}
 spec:
   selector:
-    matchLabels: {{- include "elastic-daemon.componentSelector" (list . "clients") | nindent 6 }}
+    matchLabels: {{- include "elastic-daemon.componentSelector" (list . (ternary "daemon" "clients" $hasGateways)) | nindent 6 }}
   endpoints:
     - port: http
       interval: {{ .Values.serviceMonitor.interval }}
       # The alerts match this job, and group by an instance that should not change with the pod.
       relabelings:
         - {action: replace, targetLabel: job, replacement: elastic-daemon}
+        {{- if $several }}
+        - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance, replacement: "{{ $instance }}/$1"}
+        {{- else }}
         - {action: replace, targetLabel: instance, replacement: {{ quote $instance }}}
+        {{- end }}
+{{- if $hasGateways }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  {{- include "elastic-daemon.metadata" (list . "-gateway") | nindent 2 }}
+    {{- with .Values.serviceMonitor.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  selector:
+    matchLabels: {{- include "elastic-daemon.componentSelector" (list . "clients") | nindent 6 }}
+  endpoints:
+    - port: http
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: elastic-gateway}
+{{- end }}
 {{- end }}
 {{- if .Values.prometheusRule.enabled }}
 ---
@@ -34,7 +58,8 @@ spec:
     {{- /* Without a leader or a pod there is no target, and so no `up` that could be 0. */}}
     {{- range (first $groups).rules }}
       {{- if eq .alert "DaemonDown" }}
-        {{- $_ := set . "expr" (printf `%s or absent(up{job="elastic-daemon",instance=%q})` .expr $instance) }}
+        {{- $match := printf (ternary `=~"%s/.+"` `="%s"` $several) $instance }}
+        {{- $_ := set . "expr" (printf `%s or absent(up{job="elastic-daemon",instance%s})` .expr $match) }}
       {{- end }}
     {{- end }}
   {{- end }}

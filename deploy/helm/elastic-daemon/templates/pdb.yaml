@@ -1,5 +1,9 @@
 {{- if .Values.podDisruptionBudget.enabled }}
-{{- range $component := ternary (list "head" "worker") (list "daemon") (gt (int .Values.gpusPerNode) 0) }}
+{{- $components := ternary (list "head" "worker") (list "daemon") (gt (int .Values.gpusPerNode) 0) }}
+{{- if include "elastic-daemon.hasGateways" . }}
+  {{- $components = append $components "gateway" }}
+{{- end }}
+{{- range $component := $components }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -9,7 +13,7 @@ spec:
   selector:
     matchLabels: {{- include "elastic-daemon.componentSelector" (list $ $component) | nindent 6 }}
   # Evicting the single pod is an outage; `kubectl rollout restart` moves it off a cordoned node without one.
-  maxUnavailable: {{ ternary 0 1 (eq $component "daemon") }}
+  maxUnavailable: {{ ternary 0 1 (and (eq $component "daemon") (eq (int $.Values.replicas) 1)) }}
   # After a head failover all workers are briefly unready, and must not all become evictable.
   unhealthyPodEvictionPolicy: {{ ternary "IfHealthyBudget" "AlwaysAllow" (eq $component "worker") }}
 {{- end }}

@@ -15,7 +15,7 @@ spec:
     - type: metrics-api
       name: hosts
       metadata:
-        url: {{ include "elastic-daemon.url" . }}/metrics
+        url: {{ include "elastic-daemon.daemonUrl" . }}/metrics
         format: prometheus
         valueLocation: elastic_autoscale_recommended_hosts
         targetValue: "1"

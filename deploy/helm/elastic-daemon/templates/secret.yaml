@@ -1,7 +1,11 @@
 {{- $name := print (include "elastic-daemon.name" .) "-keys" }}
 {{- $existing := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict }}
 {{- $data := dict }}
-{{- range $value, $entry := dict "apiKey" "api-key" "adminKey" "admin-key" }}
+{{- $entries := dict "apiKey" "api-key" "adminKey" "admin-key" }}
+{{- if include "elastic-daemon.hasGateways" . }}
+  {{- $_ := set $entries "gatewayKey" "gateway-key" }}
+{{- end }}
+{{- range $value, $entry := $entries }}
   {{- if not (get $.Values.secrets $value) }}
     {{- $_ := set $data $entry (get $existing $entry | default (randAlphaNum 40 | b64enc)) }}
   {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "elastic-daemon.name" . -}}
+{{- $hasGateways := include "elastic-daemon.hasGateways" . -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,12 +10,12 @@ metadata:
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
-  {{- if .Values.gpusPerNode }}
+  {{- if and .Values.gpusPerNode (not $hasGateways) }}
   # The heads move this label, so it decides alone, even while the pod terminates.
   publishNotReadyAddresses: true
   {{- end }}
   selector:
-    elastic-daemon/clients: {{ quote $name }}
+    elastic-daemon/{{ if $hasGateways }}gateway{{ else }}clients{{ end }}: {{ quote $name }}
   ports:
     - {name: http, port: {{ .Values.service.port }}, targetPort: http}
 {{- if .Values.gpusPerNode }}
@@ -30,4 +31,23 @@ spec:
   ports:
     - {name: agents, port: 7700, targetPort: agents}
     - {name: health, port: 8001, targetPort: health}
+{{- end }}
+{{- if $hasGateways }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "elastic-daemon.metadata" (list . "-daemon") | nindent 2 }}
+    app.kubernetes.io/component: daemon
+spec:
+  {{- if not .Values.gpusPerNode }}
+  # Gateways choose among the pods. The leader needs a fixed address instead, because DNS would find it too late.
+  clusterIP: None
+  {{- end }}
+  # Gateways poll for readiness themselves.
+  publishNotReadyAddresses: true
+  selector:
+    elastic-daemon/clients: {{ quote $name }}
+  ports:
+    - {name: http, port: 8000, targetPort: http}
 {{- end }}

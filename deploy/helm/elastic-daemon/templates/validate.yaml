@@ -33,6 +33,16 @@
   {{- $errors = append $errors (printf "surviveNodes: losing %d of %d worker nodes leaves none; set gpus to at least %d, or unset gpusPerNode to run one pod" $survive (div $gpus $perNode) (mul (add1 $survive) $perNode)) }}
 {{- end }}
 
+{{- $hasGateways := include "elastic-daemon.hasGateways" . }}
+{{- if and (gt (int .Values.replicas) 1) (or $perNode (not $hasGateways)) }}
+  {{- $errors = append $errors "replicas: several single pods need gateways, and no gpusPerNode; for more heads, set head.replicas" }}
+{{- end }}
+{{- with .Values.secrets }}
+  {{- if and $hasGateways .apiKey .adminKey (or .hostsKey (not $perNode)) (not .gatewayKey) }}
+    {{- $errors = append $errors "secrets.gatewayKey: required with existing Secrets for all other keys, because tools that only render the chart would replace a generated one at each sync" }}
+  {{- end }}
+{{- end }}
+
 {{- $autoscale := .Values.autoscale }}
 {{- $mode := include "elastic-daemon.autoscaleMode" . }}
 {{- $minGpus := int $autoscale.minGpus }}
@@ -83,8 +93,8 @@
   "autoscale(-.*)?" "set autoscale"
   "survive-hosts" "set surviveNodes"
   "(shutdown|hold|drain|head)-timeout" "set timeouts"
-  "(api|admin)-key(-file)?|hosts-key|hf-token" "name a Secret in secrets"
-  "ssl-.*" "the probes use plain HTTP, so terminate TLS at a gateway"
+  "(api|admin)-key(-file)?|(hosts|gateway)-key|hf-token" "name a Secret in secrets"
+  "ssl-.*" "the probes use plain HTTP, so terminate TLS at an ingress"
   "host|port|hosts-listen|health-port|runtime-dir|leader-lease|evict-workers|name|agents|once" "the chart depends on its own setting" }}
 {{- if $perNode }}
   {{- $_ := set $advice "survive-losses" "set surviveNodes" }}
@@ -95,7 +105,7 @@
 {{- /* As in watchdog/system/joined_flags.py. Messages omit the value, which may be a secret. */}}
 {{- $leadingFlag := `^[\s\pZ]*--?[A-Za-z][\w.+-]*[\s\pZ]|^[\s\pZ]+--[A-Za-z][\w.+-]*` }}
 {{- $buriedFlag := `[\s\pZ=]--((api|admin|hosts)[-_]key([-_]file)?|hf[-_]token|ssl[-_][a-z_-]+)([\s\pZ=]|$)` }}
-{{- range $values, $args := dict "model" (list (.Values.model | default "")) "extraArgs" .Values.extraArgs "worker.extraArgs" .Values.worker.extraArgs }}
+{{- range $values, $args := dict "model" (list (.Values.model | default "")) "extraArgs" .Values.extraArgs "worker.extraArgs" .Values.worker.extraArgs "gateway.extraArgs" .Values.gateway.extraArgs }}
   {{- $previous := "" }}
   {{- range $args }}
     {{- $leading := ternary "" (regexFind $leadingFlag .) (regexMatch "^--watchdog[-_]flags$" $previous) }}
