@@ -16,6 +16,7 @@ import uvicorn
 from fastapi import FastAPI
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import REASON_NOT_LISTED
 from elastic_daemon.node.watchdog.gpus import GpuAllowList, query_gpus
 from elastic_daemon.node.watchdog.handler import WatchdogHandler
 from elastic_daemon.node.watchdog.routes import build_watchdog_app
@@ -114,11 +115,15 @@ def test_daemon_learns_which_gpus_are_fit(tmp_path: Path) -> None:
         assert verdict < unfit, "the list came before the verdict"
 
         sim.lose(0)
-        until(lambda: gpus[0] not in harness.seen(), "a list without the GPU that is gone", 10, harness.explain)
+
+        def is_gone() -> bool:
+            return harness.seen()[gpus[0]] == p.GpuSeen(gpus[0], False, REASON_NOT_LISTED)
+
+        until(is_gone, "a report that the GPU is gone", 10, harness.explain)
         lists = len(harness.supervisor.dispatched)
         harness.handler._instance_id = "restarted"
         until(
-            lambda: len(harness.supervisor.dispatched) > lists and gpus[0] not in harness.seen(),
+            lambda: len(harness.supervisor.dispatched) > lists and is_gone(),
             "the resent reports",
             5,
             harness.explain,

@@ -22,7 +22,8 @@ import sys
 from pathlib import Path
 from watchdog.nvml.call_page import CallPage, create_page_fd
 from watchdog.nvml.child_main import PollChild
-from watchdog.simulator import Feature, Simulator
+from watchdog.simulator import Simulator
+from watchdog.simulator.state_file import Feature
 
 sim = Simulator.open(Path(sys.argv[1]))
 exec(sys.argv[2])

@@ -49,8 +49,8 @@ def fail_to_read() -> None:
     ("fn", "pattern"),
     [
         (fail_to_read, "no library"),
-        (lambda: os._exit(3), "status 768"),
-        (lambda: os.kill(os.getpid(), signal.SIGKILL), "status 9"),
+        (lambda: os._exit(3), "exited with 3"),
+        (lambda: os.kill(os.getpid(), signal.SIGKILL), "SIGKILL"),
     ],
 )
 def test_fork_failure_is_raised_although_vllm_swallows_it(fn, pattern):
