@@ -13,10 +13,11 @@ import asyncio
 import json
 import os
 import random
+import secrets
+import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ import anthropic
 import openai
 from rich.table import Table
 
-from bench.chaos.destructive_faults import HOLD_FLAGS, DestructiveFaultInjector
+from bench.chaos.destructive_faults import HOLD_FLAGS, SERVER_FAULTS, DestructiveFaultInjector
 from bench.chaos.faults import HANG_FAULT_ENV, FaultInjector
 from bench.chaos.operations import RandomOperator
 from bench.chaos.pool_faults import PoolFaultInjector, find_pool
@@ -37,6 +38,7 @@ from bench.lib.deployment import (
     run_with_daemon,
     wait_until_serving,
 )
+from bench.lib.gateway import GatewayProcess, write_key
 from bench.lib.log_errors import INTEGRITY_ALARMS
 from bench.lib.report import Report, count_table, run_benchmark
 from bench.lib.request_kinds import (
@@ -96,6 +98,8 @@ class ChaosReport(Report):
     seed: int = 0
     minutes: float = 10.0
     destructive: bool = False  # destructive faults are enabled, so requests may be lost
+    gateway: bool = False  # clients connect through a gateway, and servers are killed
+    gateway_moves: int = 0
     autoscale: bool = False
     autoscale_decisions: int = 0
     accounts: RequestCounts = field(default_factory=RequestCounts)
@@ -114,6 +118,8 @@ class ChaosReport(Report):
         failures += [f"{count} requests {outcome}" for outcome, count in counts.items() if count]
         if not accounts.completed:
             failures.append("no request completed")
+        if self.gateway and not self.gateway_moves:
+            failures.append("the gateway never moved a request")
         if self.autoscale and not self.autoscale_decisions:
             failures.append("autoscaling never changed the size")
         failures += self.examples[:5]
@@ -126,7 +132,8 @@ class ChaosReport(Report):
         tables = count_table("requests", vars(self.accounts).items()), count_table("faults", self.faults.items())
         kinds = f"{len(self.by_kind)} of {self.kinds} kinds of requests completed"
         decisions = [f"{self.autoscale_decisions} autoscaling decisions"] if self.autoscale else []
-        return [*tables, count_table("tokens of moved requests", self.moved_tokens.items()), kinds, *decisions]
+        moves = [f"the gateway moved requests {self.gateway_moves} times"] if self.gateway else []
+        return [*tables, count_table("tokens of moved requests", self.moved_tokens.items()), kinds, *decisions, *moves]
 
 
 class ChaosClients:
@@ -203,21 +210,32 @@ async def collect_reference(clients: SdkClients, kinds: Sequence[RequestKind]) -
     return second
 
 
-async def run_chaos(report: ChaosReport, num_clients: int, kinds: Sequence[RequestKind], daemon: DaemonHandle) -> None:
+async def run_chaos(
+    report: ChaosReport, num_clients: int, kinds: Sequence[RequestKind], daemon: DaemonHandle, url: str
+) -> None:
     feed = EventFeed(daemon)
-    async with SdkClients(daemon.url) as clients, feed.subscribe():
+    async with SdkClients(url) as clients, feed.subscribe():
         log_progress("  collecting the reference responses")
         reference = await collect_reference(clients, kinds)
         deadline = time.monotonic() + 60 * report.minutes
         faults = FaultInjector(
-            daemon, random.Random(report.seed), RANKS, MAX_RANKS_DOWN, report.faults, report.destructive
+            daemon,
+            random.Random(report.seed),
+            RANKS,
+            MAX_RANKS_DOWN,
+            report.faults,
+            report.destructive or report.gateway,
         )
         faults.autoscale = report.autoscale
         load = ChaosClients(clients, reference, report)
         pool = PoolFaultInjector(daemon, random.Random(f"{report.seed} pool"), report.faults, report.moved_tokens)
         work = [faults.run(deadline), pool.run(deadline), *(load.run(index, deadline) for index in range(num_clients))]
+        rng = random.Random(f"{report.seed} destructive")
+        if report.gateway:
+            work.append(
+                DestructiveFaultInjector(get_master_pid(daemon), rng, report.faults, SERVER_FAULTS).run(deadline)
+            )
         if report.destructive:
-            rng = random.Random(f"{report.seed} destructive")
             destructive = DestructiveFaultInjector(get_master_pid(daemon), rng, report.faults)
             operator = RandomOperator(daemon.url, random.Random(f"{report.seed} orders"), RANKS, report.problems)
             work += [destructive.run(deadline), operator.run(deadline)]
@@ -234,7 +252,7 @@ async def run_chaos(report: ChaosReport, num_clients: int, kinds: Sequence[Reque
         report.problems += [f"a false alarm: {json.dumps(event)[:MAX_EVENT_CHARS]}" for event in alarms]
         report.autoscale_decisions = sum(event["event"] == "autoscale_decided" for event in feed.since(0))
         report.kv_pool_dir = str(find_pool(daemon))
-        if report.destructive:
+        if report.destructive or report.gateway:
             await _check_final_state(daemon, clients, reference, report)
 
 
@@ -264,7 +282,19 @@ async def _watch_exclusions(feed: EventFeed, faults: FaultInjector, report: Chao
 
 async def run_and_stop(report: ChaosReport, num_clients: int, kinds: Sequence[RequestKind], flags: list[str]) -> None:
     name = f"{report.minutes:g} minutes with seed {report.seed}"
-    await run_with_daemon(report, name, RANKS, partial(run_chaos, report, num_clients, kinds), flags)
+    with tempfile.TemporaryDirectory() as directory:
+        key = write_key(Path(directory, "gateway-key"), secrets.token_hex())
+
+        async def run(daemon: DaemonHandle) -> None:
+            if not report.gateway:
+                return await run_chaos(report, num_clients, kinds, daemon, daemon.url)
+            with GatewayProcess(key, daemon.url) as gateway:
+                await run_chaos(report, num_clients, kinds, daemon, gateway.url)
+                report.gateway_moves = int(gateway.count("requests_moved_total"))
+
+        await run_with_daemon(
+            report, name, RANKS, run, [*flags, "--gateway-key", str(key)] if report.gateway else flags
+        )
     if report.kv_pool_dir is not None and Path(report.kv_pool_dir).exists():
         report.problems.append(f"the KV pool is left after the stop: {report.kv_pool_dir}")
 
@@ -275,7 +305,10 @@ def make_parser() -> argparse.ArgumentParser:
     add_seed(parser)
     add_count(parser, "--clients", 10, "concurrent clients")
     add_count(parser, "--tokens", TOKENS, "tokens per response")
-    parser.add_argument(
+    faults = parser.add_mutually_exclusive_group()
+    gateway_help = "connect through a gateway, and also kill the front end, API servers and the supervisor"
+    faults.add_argument("--gateway", action="store_true", help=gateway_help)
+    faults.add_argument(
         "--destructive",
         action="store_true",
         help="also kill all ranks, the front end or an API server, and request operations at random times. Requests "
@@ -291,7 +324,13 @@ def make_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     args = make_parser().parse_args(argv)
-    report = ChaosReport(seed=args.seed, minutes=args.minutes, destructive=args.destructive, autoscale=args.autoscale)
+    report = ChaosReport(
+        seed=args.seed,
+        minutes=args.minutes,
+        destructive=args.destructive,
+        gateway=args.gateway,
+        autoscale=args.autoscale,
+    )
     kinds = [
         kind.with_max_tokens(args.tokens)
         for kind in (*REQUEST_KINDS, *LONG_KINDS)

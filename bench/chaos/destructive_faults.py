@@ -1,4 +1,4 @@
-"""The faults that `bench.chaos --destructive` adds, after which requests may fail."""
+"""The faults that `bench.chaos --destructive` adds, after which requests may fail. A gateway hides some of them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from bench.lib.cli import log_progress
 from bench.lib.process_stats import descendants, process_titles
 
 INTERVAL_RANGE_S = (15.0, 25.0)
-"""Long enough, because the daemon exits by design if its front end dies more than five times in a minute."""
 FOLLOW_UP_RANGE_S = (0.0, 2.0)
 """Each fault is followed by a second one during the recovery."""
 HOLD_FLAGS = ("--hold-timeout", "2")
@@ -29,6 +28,8 @@ class DestructiveFault(StrEnum):
     API_SERVER = "API server killed"
     SUPERVISOR = "supervisor killed"
 
+
+SERVER_FAULTS = (DestructiveFault.FRONT_END, DestructiveFault.API_SERVER, DestructiveFault.SUPERVISOR)
 
 PROCESS_TITLES = {
     DestructiveFault.ALL_RANKS: "rank",
@@ -44,12 +45,13 @@ class DestructiveFaultInjector:
     master_pid: int
     rng: random.Random
     counts: dict[str, int]
+    faults: tuple[DestructiveFault, ...] = tuple(DestructiveFault)
 
     async def run(self, deadline: float) -> None:
         while time.monotonic() + INTERVAL_RANGE_S[1] < deadline:
             for pause_s in (INTERVAL_RANGE_S, FOLLOW_UP_RANGE_S):
                 await asyncio.sleep(self.rng.uniform(*pause_s))
-                self._inject(self.rng.choice(list(DestructiveFault)))
+                self._inject(self.rng.choice(self.faults))
 
     def _inject(self, fault: DestructiveFault) -> None:
         prefix = f"elastic-daemon: {PROCESS_TITLES[fault]}"
