@@ -27,7 +27,6 @@ from vllm.envs import enable_envs_cache
 from vllm.v1.engine.async_llm import AsyncLLM
 
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
-from elastic_daemon.api.close_connections import CloseConnections
 from elastic_daemon.api.edge import add_edge_middleware
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
 from elastic_daemon.api.server import EmbeddedServer
@@ -129,7 +128,7 @@ class ApiServerLike(Protocol):
     def stopping(self) -> bool: ...
 
     def drain(self, reason: str) -> None:
-        """Refuse new generation with `reason`, except in a handover. All other routes are served until `stop`."""
+        """Refuse new generation with `reason`. All other routes are served until `stop`."""
 
     async def wait_drained(self) -> None:
         """Wait until `drain` was called and all generation has finished, including background responses."""
@@ -183,7 +182,7 @@ class ApiServer:
 
     async def prepare(self) -> None:
         settings, tls, deployment = self._fork_request.settings, self._fork_request.tls, self._deployment
-        self._in_handover = settings.close_connections
+        self._in_handover = settings.in_handover
         self._llm = make_llm(deployment, self._client)
         exit_on_output_handler_failure(self._llm)
         openai_app = await make_app_with_retry(deployment, self._llm)
@@ -192,7 +191,7 @@ class ApiServer:
         self._background = state.openai_serving_responses = BackgroundResponses(state.openai_serving_responses)
         # The middleware, from the innermost to the outermost.
         self._gates = Gates(openai_app, deployment, self._client, settings, self._sandboxes)
-        self._drain_gate = DrainGate(self._gates, openai_app.root_path, lambda: self._in_handover)
+        self._drain_gate = DrainGate(self._gates, openai_app.root_path)
         app: ASGIApp = self._drain_gate
         if not deployment.args.disable_log_stats:
             app = OrcaLoadHeader(app, lambda: self._client.load)
@@ -207,7 +206,6 @@ class ApiServer:
         if settings.gateway_key is not None:
             weights = self._fork_request.weights_id
             app = TunnelMiddleware(app, settings.gateway_key, weights, self._get_state, self._has_room)
-        app = CloseConnections(app, lambda: self._in_handover)
         _configure_uvicorn_logging()
         self._server = EmbeddedServer(
             uvicorn.Config(
@@ -327,12 +325,12 @@ class ApiServer:
         return self._server.should_exit
 
     def drain(self, reason: str) -> None:
-        self._drain_gate.close(reason)
+        self._drain_gate.close_reason = reason
         self._draining.set()
 
     @property
     def drained(self) -> bool:
-        return self._draining.is_set() and self._drain_gate.is_idle and self._background.is_idle
+        return self._draining.is_set() and not self._drain_gate.num_running and self._background.is_idle
 
     async def wait_drained(self) -> None:
         await self._draining.wait()
@@ -367,7 +365,7 @@ class ApiServer:
 
     async def apply_settings(self, settings: FrontendSettings) -> None:
         self._auth.rules = _access_rules(settings)
-        self._in_handover = settings.close_connections
+        self._in_handover = settings.in_handover
         self._gates.apply_settings(settings)
         self._sandboxes.limits = get_sandbox_limits(settings, self._client.vllm_config)
         self._size_limits.max_body_bytes = settings.max_body_bytes

@@ -134,8 +134,7 @@ class FrontendSettings:
     queue. `max_body_bytes`, `max_request_cpu_s`, `max_request_memory_bytes`, `log_level` and `ignore_rank_header`
     mirror the daemon's settings.
 
-    `close_connections` is set during a handover to another head. Each response then closes its connection, and a
-    `Drain` refuses nothing: it ends once no request has run for a few seconds.
+    `in_handover` tells gateways that a standby takes over as soon as their requests have left.
     """
 
     keys: tuple[str, ...] = field(repr=False)
@@ -149,7 +148,7 @@ class FrontendSettings:
     max_request_cpu_s: float
     max_request_memory_bytes: int | None
     ignore_rank_header: bool
-    close_connections: bool = False
+    in_handover: bool = False
     gateway_key: str | None = field(default=None, repr=False)
 
 

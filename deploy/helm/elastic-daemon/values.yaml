@@ -49,7 +49,7 @@ timeouts:
   shutdown: 60
   # For running requests to finish when a gateway stops. Longer ones are cut.
   gateway: 600
-  # For a request to wait while nothing is served. With gpusPerNode, at least shutdown + 30.
+  # For a request to wait while nothing is served. With gpusPerNode and no gateways, at least shutdown + 30.
   hold: 90
   # For a stopping worker to move its requests and experts away. At least shutdown + 10.
   drain: 120

@@ -263,8 +263,8 @@ class Supervisor:
         if "log_level" in changed:
             configure_logging(settings.log_level)
             links.ranks.set_log_level(settings.log_level)
-        closing = links.frontend.settings.close_connections
-        links.frontend.apply_settings(replace(make_frontend_settings(settings), close_connections=closing))
+        in_handover = links.frontend.settings.in_handover
+        links.frontend.apply_settings(replace(make_frontend_settings(settings), in_handover=in_handover))
 
         def set_policy(controller: Controller) -> tuple[p.Action, ...]:
             controller.capacity.gpus.set_probation(settings.gpu_probation)
@@ -305,11 +305,11 @@ class Supervisor:
             self.links.tasks.spawn(self._hand_over(cause))
 
     async def _hand_over(self, cause: str | None) -> None:
-        """Send new clients to a standby, and serve those that still arrive until the Service has switched."""
+        """Send new clients to a standby, and have gateways move the running requests there too."""
         links = self.links
         links.agents.announce_shutdown(self.settings.shutdown_timeout + ABORT_TIMEOUT_S)
         if await links.head.redirect_clients():
-            links.frontend.apply_settings(replace(links.frontend.settings, close_connections=True))
+            links.frontend.apply_settings(replace(links.frontend.settings, in_handover=True))
         self._begin_shutdown(cause)
 
     def _begin_shutdown(self, cause: str | None) -> None:

@@ -16,6 +16,7 @@ import httpx
 import psutil
 import pytest
 
+from bench.lib.gateway import write_key
 from bench.lib.log_errors import find_logged_errors
 from bench.lib.ports import find_free_ports
 from elastic_daemon.cluster.kubernetes.decisions import LEASE_DURATION_S
@@ -24,6 +25,7 @@ from tests.e2e.agent import Agent
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output, log_records, under_load
 from tests.e2e.service_manager import wait_until
 from tests.support.certificates import make_hosts_key
+from tests.support.gateway import KEY, Gateway
 from tests.support.hub_mirror import HubMirror
 from tests.support.kubernetes_api import FakeApiServer
 from tests.support.service_proxy import ServiceProxy
@@ -155,6 +157,7 @@ def test_standby_heads_take_over_from_a_stopping_and_a_frozen_leader(socket_dir)
 
         def start_head(name: str) -> Cluster:
             flags = ("--leader-lease", "moe", "--shutdown-timeout", "60", "--port", str(ports[name].clients))
+            flags += "--gateway-key", str(write_key(socket_dir / "heads.key", KEY))
             return deployment.start_head(name, ports[name].leader, *flags, env=api.add_head(name, "moe"))
 
         def start_standby(name: str) -> Cluster:
@@ -162,7 +165,7 @@ def test_standby_heads_take_over_from_a_stopping_and_a_frozen_leader(socket_dir)
             wait_until(lambda: head.logged("standing_by"), START_TIMEOUT_S, "the standby is ready")
             return head
 
-        clients = SimpleNamespace(url=f"http://{make_service('clients').address}")
+        clients = deployment.enter_context(Gateway(socket_dir, f"http://{make_service('clients').address}"))
         deployment.start_agents(make_service("leader").address)
         first = start_head("a").__enter__()
         pids = rank_pids(first)
@@ -171,13 +174,15 @@ def test_standby_heads_take_over_from_a_stopping_and_a_frozen_leader(socket_dir)
             first.process.terminate()
             assert first.process.wait(90) == 0
             second.wait_until_ok()
-        assert rank_pids(second) == pids
+        assert rank_pids(second) == pids and clients.count("requests_moved_total", reason="stopping")
 
         # The frozen leader keeps its connections, and still believes that it leads when it wakes up.
         third = start_standby("c")
-        api.unreachable.add("b")
-        signal_all(second, signal.SIGSTOP)
-        third.wait_until_ok()
+        with under_load(clients):
+            api.unreachable.add("b")
+            signal_all(second, signal.SIGSTOP)
+            third.wait_until_ok()
+        assert clients.count("requests_moved_total", reason="silent")
         signal_all(second, signal.SIGCONT)
         epoch = third.health()["epoch"]
         with under_load(clients):

@@ -9,7 +9,7 @@ from starlette.responses import PlainTextResponse
 
 from elastic_daemon.api.close_connections import CloseConnections
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
-from elastic_daemon.frontend.middleware.drain_gate import HANDOVER_QUIET_S, DrainGate
+from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 
 
 def client(gate):
@@ -53,30 +53,13 @@ async def test_accepted_generation_is_counted_until_it_ends(path, counted, disco
     assert disconnects or request.result().status_code == 200
 
 
-@pytest.mark.parametrize("in_handover", [False, True])
-async def test_handover_refuses_nothing_and_waits_for_clients_to_leave(in_handover, monkeypatch):
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr("elastic_daemon.frontend.middleware.drain_gate.time", clock)
-    gate = DrainGate(PlainTextResponse("served"), in_handover=lambda: in_handover)
-    clock.now += 100
-    gate.close("stopping")
-    async with client(gate) as http:
-        for _ in range(3):
-            clock.now += HANDOVER_QUIET_S - 0.1
-            assert gate.is_idle != in_handover
-            assert (await http.post("/v1/completions")).status_code == (200 if in_handover else 503)
-    clock.now += HANDOVER_QUIET_S + 0.1
-    gate.close("the drain is repeated with each membership")
-    assert gate.is_idle
-
-
-async def test_connection_closes_if_the_response_starts_in_a_handover():
-    state, reused = SimpleNamespace(in_handover=False), PlainTextResponse("served")
+async def test_connection_closes_if_the_response_starts_while_that_is_enabled():
+    state, reused = SimpleNamespace(is_closing=False), PlainTextResponse("served")
 
     async def app(scope, receive, send):
-        state.in_handover = scope["path"] == "/begins-meanwhile"
+        state.is_closing = scope["path"] == "/begins-meanwhile"
         await reused(scope, receive, send)
 
-    async with client(CloseConnections(app, lambda: state.in_handover)) as http:
+    async with client(CloseConnections(app, lambda: state.is_closing)) as http:
         assert (await http.get("/begins-meanwhile")).headers["connection"] == "close"
         assert "connection" not in (await http.get("/")).headers

@@ -65,10 +65,7 @@
   {{- if and .Values.admissionPolicy.enabled (semverCompare "<1.30.0-0" .Capabilities.KubeVersion.Version) }}
     {{- $errors = append $errors "admissionPolicy.enabled: needs Kubernetes 1.30; on an older one, set it to false and give the release a namespace of its own" }}
   {{- end }}
-  {{- if lt (int $timeouts.shutdown) 10 }}
-    {{- $errors = append $errors "timeouts.shutdown: must be at least 10, because a stopping head serves until the Service has switched" }}
-  {{- end }}
-  {{- if lt (int $timeouts.hold) (add $timeouts.shutdown 30) }}
+  {{- if and (not $hasGateways) (lt (int $timeouts.hold) (add $timeouts.shutdown 30)) }}
     {{- $errors = append $errors (printf "timeouts.hold: must be at least timeouts.shutdown + 30 (%d), because new requests wait while a head hands over" (add $timeouts.shutdown 30)) }}
   {{- end }}
   {{- if lt (int $timeouts.drain) (add $timeouts.shutdown 10) }}
