@@ -44,12 +44,7 @@ async def test_every_kind_of_stream_survives_two_breaks(daemon, expected, tmp_pa
         assert_same_responses(await send_all(gateway.url, STREAMED), expected)
         assert len(proxy.resumed) == len(STREAMED)
         assert gateway.count("requests_moved_total") == 2 * len(STREAMED)
-    daemon.wait_for(lambda: "vllm:num_requests_running" not in nonzero_metrics(daemon))
-
-
-def nonzero_metrics(daemon):
-    lines = httpx.get(f"{daemon.url}/metrics").text.splitlines()
-    return {line.partition("{")[0] for line in lines if not line.startswith("#") and float(line.split()[-1])}
+    daemon.wait_for(lambda: daemon.health()["in_flight"] == 0)
 
 
 async def test_responses_that_are_not_streamed_start_again(daemon, expected, tmp_path):
