@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Collection
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, TypeVar
@@ -33,9 +34,11 @@ from elastic_daemon.frontend.requests.admission import (
     count_engine_requests,
     get_current_request,
 )
-from elastic_daemon.frontend.resume.journal import is_resumed_request
 
 T = TypeVar("T")
+
+IS_RESUMED = ContextVar("IS_RESUMED", default=False)
+"""Whether a gateway has sent the current request with a journal."""
 
 PRIORITY_HEADER = "X-Vllm-Priority"
 DEFAULT_PRIORITY = 0
@@ -156,7 +159,7 @@ class AdmissionGate:
 
     def _get_limits(self) -> AdmissionLimits:
         """A resumed request was admitted before, and its client has a part of the response."""
-        return NO_LIMITS if is_resumed_request() else self.limits
+        return NO_LIMITS if IS_RESUMED.get() else self.limits
 
     def _call_app(self, scope: Scope, body: Body, receive: Receive, send: Send) -> Awaitable[None]:
         send = _release_on_response(body, send) if body.is_counted else send

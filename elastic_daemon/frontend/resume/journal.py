@@ -70,7 +70,6 @@ class Journal:
 
     def __init__(self, weights: str, recorded: bytes = b"") -> None:
         self._unsent: list[bytes] = []
-        self.is_resumed = bool(recorded)
         self.failure: str | None = None  # why the response cannot be resumed
         self.is_interrupted = False  # the daemon has given the request up, through no fault of its own
         self._prompt_count = 0
@@ -131,7 +130,3 @@ class Journal:
 
 
 CURRENT_JOURNAL: ContextVar[Journal | None] = ContextVar("CURRENT_JOURNAL", default=None)
-
-
-def is_resumed_request() -> bool:
-    return (journal := CURRENT_JOURNAL.get()) is not None and journal.is_resumed

@@ -16,6 +16,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import error_response
 from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.frontend.middleware.admission_gate import IS_RESUMED
 from elastic_daemon.frontend.middleware.keep_alive import KEEP_ALIVE_COMMENT
 from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL, Journal, ResumeError
 from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS
@@ -46,6 +47,7 @@ class TunnelMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         CURRENT_JOURNAL.set(None)  # a request can inherit the context of the previous one on its connection
         CURRENT_IDS.set(None)
+        IS_RESUMED.set(False)
         headers = dict(scope["headers"]) if scope["type"] == "http" else {}
         if (key := headers.get(_KEY_HEADER)) is None:
             return await self._app(scope, receive, send)
@@ -73,6 +75,7 @@ class TunnelMiddleware:
             tunnel.journal = journal = Journal(self._weights, recorded)
             CURRENT_JOURNAL.set(journal)
             CURRENT_IDS.set(journal.ids)
+            IS_RESUMED.set(bool(recorded))
             await self._app(_hide_tunnel(scope, journal_bytes), receive, tunnel)
         except ResumeError as error:
             await tunnel.end(Frame.FAILED, str(error))
