@@ -172,7 +172,8 @@ def test_allow_list_includes_a_gpu_that_was_wedged_at_startup(tmp_path: Path) ->
         assert harness.seen().keys() == set(gpus[:2])
 
         harness.watchdog.sim.lose(0)  # the others get other indices
-        until(lambda: harness.seen().keys() == {gpus[1]}, "a list without the GPU that is gone", 10, harness.explain)
+        until(lambda: harness.seen()[gpus[0]].reason == REASON_NOT_LISTED, "the missing GPU", 10, harness.explain)
+        assert harness.seen().keys() == set(gpus[:2])
         foreign = harness.watchdog.sim.replace(3)
         until(harness.foreign_gpus, "gpu_not_ours", 20, harness.explain)
         assert harness.foreign_gpus() == [foreign]
