@@ -16,6 +16,8 @@ from functools import partial
 from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple
 
+import aiohappyeyeballs
+
 from elastic_daemon.cluster.client_proxy import CLIENT_OPEN_TIMEOUT_S
 from elastic_daemon.cluster.relay import StreamPair, accept_forever, enable_keepalive, get_unacked_s, relay
 from elastic_daemon.controller.nodes.head_failover import HeadInfo
@@ -29,6 +31,8 @@ from elastic_daemon.wire.tls import CONNECT_TIMEOUT_S
 
 DNS_TIMEOUT_S = 0.3  # before the cached addresses are used
 NEXT_ADDRESS_AFTER_S = 1.25  # allows for one SYN retransmission, which Linux sends after 1 s
+CONNECT_ATTEMPTS, NEXT_ATTEMPT_AFTER_S = 6, 0.3
+"""After a failover, a Service routes some connections to the dead head for a second. Each attempt is routed anew."""
 HANDSHAKE_TIMEOUT_MESSAGE: Final = (
     "connected, but the handshake timed out: check the latency, the MTU, and whether the head node is stalled"
 )
@@ -51,8 +55,10 @@ async def connect_by_name(name: str, port: int) -> tuple[asyncio.StreamReader, a
 
 
 async def _connect_address(address: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    attempts = [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (address, port))] * CONNECT_ATTEMPTS
     try:
-        streams = await asyncio.open_connection(address, port)
+        connection = await aiohappyeyeballs.start_connection(attempts, happy_eyeballs_delay=NEXT_ATTEMPT_AFTER_S)
+        streams = await asyncio.open_connection(sock=connection)
     except (OSError, asyncio.CancelledError) as error:
         if not isinstance(error, ConnectionRefusedError):  # a refusal is fast, and normal while the daemon restarts
             _failed_at[address] = time.monotonic()

@@ -48,22 +48,43 @@ async def test_slow_lookup_runs_once_and_updates_the_cache(monkeypatch):
     assert await rank_proxy._resolve("head") == ["127.0.0.3"]
 
 
-async def test_silent_address_delays_only_one_connection(monkeypatch):
-    called = []
+@pytest.fixture
+async def head_port():
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        yield server.sockets[0].getsockname()[1]
 
-    async def addresses(_name):
-        return ["silent", "healthy"]
 
-    async def open_connection(address, _port):
-        called.append(address)
-        if address == "silent":
-            await asyncio.Event().wait()
-        return address
+def record_attempts(monkeypatch, is_silent):
+    """Return the addresses of all connection attempts. Those for which `is_silent(attempts)` get no answer."""
+    loop, attempts = asyncio.get_running_loop(), []
+    connect = loop.sock_connect
 
-    monkeypatch.setattr(rank_proxy, "_resolve", addresses)
+    async def sock_connect(sock, address):
+        attempts.append(address[0])
+        await (asyncio.Event().wait() if is_silent(attempts) else connect(sock, address))
+
+    monkeypatch.setattr(loop, "sock_connect", sock_connect)
     monkeypatch.setattr(rank_proxy, "_failed_at", {})
+    return attempts
+
+
+async def test_silent_address_delays_only_one_connection(monkeypatch, head_port):
+    async def addresses(_name):
+        return ["127.0.0.2", "127.0.0.1"]
+
+    attempts = record_attempts(monkeypatch, lambda attempts: attempts[-1] == "127.0.0.2")
+    monkeypatch.setattr(rank_proxy, "_resolve", addresses)
     monkeypatch.setattr(rank_proxy, "NEXT_ADDRESS_AFTER_S", 0.01)
-    monkeypatch.setattr(asyncio, "open_connection", open_connection)
+    monkeypatch.setattr(rank_proxy, "NEXT_ATTEMPT_AFTER_S", 60)
     async with asyncio.timeout(10):
-        assert [await rank_proxy.connect_by_name("head", 7700) for _ in range(2)] == ["healthy"] * 2
-    assert called == ["silent", "healthy", "healthy"]
+        for _ in range(2):
+            (await rank_proxy.connect_by_name("head", head_port))[1].close()
+    assert attempts == ["127.0.0.2", "127.0.0.1", "127.0.0.1"]
+
+
+async def test_attempts_that_a_service_routes_to_a_dead_head_are_not_awaited(monkeypatch, head_port):
+    record_attempts(monkeypatch, lambda attempts: len(attempts) <= 2)
+    async with asyncio.timeout(10):
+        _, writer = await rank_proxy.connect_by_name("127.0.0.1", head_port)
+    assert writer.get_extra_info("peername") == ("127.0.0.1", head_port)
+    writer.close()
