@@ -62,7 +62,7 @@ class SourceTree:
         return None
 
     def _global(self, module: str, name: str, depth: int = MAX_IMPORT_DEPTH) -> Definition | None:
-        """Find a module-level name, following imports within the tree."""
+        """Find a module-level name, following imports within the tree. Any other import defines its name."""
         parsed = self._module(module)
         if parsed is None or not depth:
             return None
@@ -70,11 +70,15 @@ class SourceTree:
         for statement in _flat(tree.body):
             if name in _defined(statement):
                 return Definition(statement, module)
-            if not isinstance(statement, ast.ImportFrom):
+            if not isinstance(statement, ast.Import | ast.ImportFrom):
                 continue
             for alias in statement.names:
                 if (alias.asname or alias.name) == name:
+                    if isinstance(statement, ast.Import):
+                        return Definition(statement, module)
                     source = _source(statement, module, is_package=file.name == "__init__.py")
+                    if source.partition(".")[0] != "vllm":
+                        return Definition(statement, module)
                     if definition := self._global(source, alias.name, depth - 1):
                         return definition
         return None

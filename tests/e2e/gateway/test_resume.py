@@ -37,7 +37,7 @@ async def test_undisturbed_responses_are_those_of_the_daemon(daemon, expected, t
         assert (gateway.count("requests_total"), gateway.count("requests_moved_total")) == (len(KINDS), 0)
 
 
-@pytest.mark.parametrize("cuts", [(1, 1), (5, 7), (20, 1000)])
+@pytest.mark.parametrize("cuts", [(1, 1), pytest.param((5, 7), marks=pytest.mark.newer_vllm), (20, 1000)])
 async def test_every_kind_of_stream_survives_two_breaks(daemon, expected, tmp_path, cuts):
     proxy = CuttingProxy(daemon.url, cuts)
     async with gateway_through(proxy, tmp_path) as gateway:
