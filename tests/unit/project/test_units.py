@@ -382,6 +382,7 @@ def test_directory_and_key_permissions(installed: Path) -> None:
         ),
         *(f"z {installed}/etc/elastic-daemon/{key} 0640 root elastic-daemon -" for key in KEY_FILES.values()),
         f"z {installed}/etc/elastic-daemon/hosts.pem 0640 root elastic-daemon -",
+        f"z {installed}/etc/elastic-daemon/gateway-key 0640 root elastic-daemon -",
     ]
 
 
