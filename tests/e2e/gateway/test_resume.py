@@ -37,7 +37,7 @@ async def test_undisturbed_responses_are_those_of_the_daemon(daemon, expected, t
         assert (gateway.count("requests_total"), gateway.count("requests_moved_total")) == (len(KINDS), 0)
 
 
-@pytest.mark.parametrize("cuts", [(1, 1), pytest.param((5, 7), marks=pytest.mark.newer_vllm), (20, 1000)])
+@pytest.mark.parametrize("cuts", [(1, 1), (5, 7), (20, 1000)])
 async def test_every_kind_of_stream_survives_two_breaks(daemon, expected, tmp_path, cuts):
     proxy = CuttingProxy(daemon.url, cuts)
     async with gateway_through(proxy, tmp_path) as gateway:
@@ -45,6 +45,18 @@ async def test_every_kind_of_stream_survives_two_breaks(daemon, expected, tmp_pa
         # A busy server merges outputs, so that a short stream can reach its last event before a cut.
         assert len(proxy.resumed) > len(STREAMED) / 2 and gateway.count("requests_moved_total") > len(STREAMED)
     daemon.wait_for(lambda: daemon.health()["in_flight"] == 0)
+
+
+@pytest.mark.newer_vllm
+async def test_each_api_replays_with_this_vllm(daemon, tmp_path):
+    """Few and short, because the newer versions are slow on CPU."""
+    kinds = [
+        kind.with_max_tokens(60) for kind in STREAMED if kind.name in ("n", "chat, logprobs", "response", "message")
+    ]
+    expected, proxy = await send_all(daemon.url, kinds), CuttingProxy(daemon.url, (3,))
+    async with gateway_through(proxy, tmp_path) as gateway:
+        assert_same_responses(await send_all(gateway.url, kinds), expected)
+    assert len(proxy.resumed) == len(kinds) == 4
 
 
 async def test_responses_that_are_not_streamed_start_again(daemon, expected, tmp_path):
