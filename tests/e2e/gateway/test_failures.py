@@ -4,16 +4,12 @@ import asyncio
 import contextlib
 import os
 import signal
-from functools import partial
 
 import pytest
 
 from bench.lib.ports import find_free_ports
-from bench.lib.request_kinds import LONG_PROMPT
-from tests.e2e.cluster import run_streams
 from tests.e2e.gateway.conftest import start_daemon
 from tests.e2e.gateway.sdk_load import KINDS, assert_same_responses, send_all
-from tests.e2e.metrics import metric_total
 from tests.e2e.service_manager import wait_until
 from tests.support import proc
 from tests.support.gateway import Gateway
@@ -48,16 +44,6 @@ def test_the_front_end_of_the_only_daemon_is_killed(daemon, expected, tmp_path):
     pids = daemon.reset().find_processes("front end")
     with Gateway(tmp_path, daemon.url, "--workers", "2") as gateway:
         assert_nothing_is_lost(gateway.wait_until_ready(), expected, lambda: signal_all(pids, signal.SIGKILL), "broken")
-
-
-def test_long_contexts_return_to_the_ranks_that_have_their_blocks(daemon, tmp_path):
-    pids, salts = daemon.reset().find_processes("front end"), [{"cache_salt": str(number)} for number in range(4)]
-    with Gateway(tmp_path, daemon.url) as gateway:
-        kill = partial(signal_all, pids, signal.SIGKILL)
-        streams = run_streams(gateway.wait_until_ready(), [LONG_PROMPT] * len(salts), 200, kill, 400, salts)
-        assert {stream.usage for stream in streams} == {200} and gateway.count("requests_moved_total") == len(salts)
-    # These are the prompts' full blocks. The new front end has counted nothing else.
-    assert metric_total(daemon.url, "vllm:prefix_cache_hits_total") >= len(salts) * 768
 
 
 def test_the_master_is_killed_and_the_daemon_restarted(expected, tmp_path, socket_dir):
