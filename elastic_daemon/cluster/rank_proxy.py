@@ -32,7 +32,7 @@ from elastic_daemon.wire.tls import CONNECT_TIMEOUT_S
 DNS_TIMEOUT_S = 0.3  # before the cached addresses are used
 NEXT_ADDRESS_AFTER_S = 1.25  # allows for one SYN retransmission, which Linux sends after 1 s
 CONNECT_ATTEMPTS, NEXT_ATTEMPT_AFTER_S = 6, 0.3
-"""After a failover, a Service routes some connections to the dead head for a second. Each attempt is routed anew."""
+"""After a failover, a Service routes some connections to the dead head for a second. Each attempt is routed again."""
 HANDSHAKE_TIMEOUT_MESSAGE: Final = (
     "connected, but the handshake timed out: check the latency, the MTU, and whether the head node is stalled"
 )

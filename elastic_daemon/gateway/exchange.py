@@ -219,7 +219,7 @@ class Exchange:
                 else:
                     await self._on_frame(upstream, kind, payload)
             if await reply.flush() and self._record.losses_in_a_row:
-                self._shared.trials.acquit(self._record)
+                self._shared.trials.clear_suspicion(self._record)
             self._attempt = attempt
         raise aiohttp.ServerDisconnectedError("the response has no end")
 

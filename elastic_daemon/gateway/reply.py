@@ -11,10 +11,9 @@ from aiohttp import web
 
 from elastic_daemon.gateway.headers import filter_headers
 from elastic_daemon.gateway.memory import Allocation
-from elastic_daemon.wire.tunnel import ResponseHead
+from elastic_daemon.wire.tunnel import KEEP_ALIVE_COMMENT, ResponseHead
 
 EVENT_STREAM: Final = "text/event-stream"
-KEEP_ALIVE_COMMENT: Final = b": keep-alive\n\n"
 
 
 class Mismatch(Exception):

@@ -58,6 +58,6 @@ def choose_upstream(candidates: Sequence[CandidateT], conversation: bytes) -> Ca
     This is rendezvous hashing, so an upstream that comes or goes moves only its own conversations.
     """
     limit = 2 * min(candidate.in_flight for candidate in candidates) + MAX_EXTRA_REQUESTS
-    if roomy := [candidate for candidate in candidates if candidate.has_room and candidate.in_flight <= limit]:
-        return max(roomy, key=lambda candidate: hashlib.sha256(candidate.url.encode() + conversation).digest())
+    if available := [candidate for candidate in candidates if candidate.has_room and candidate.in_flight <= limit]:
+        return max(available, key=lambda candidate: hashlib.sha256(candidate.url.encode() + conversation).digest())
     return min(candidates, key=lambda candidate: candidate.in_flight)

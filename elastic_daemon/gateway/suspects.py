@@ -47,9 +47,9 @@ class Trials:
     def on_accepted(self, record: Record) -> None:
         """Start the clock, because a server has the request."""
         if record in self._running:
-            self._running[record] = asyncio.get_running_loop().call_later(TRIAL_S, self.acquit, record)
+            self._running[record] = asyncio.get_running_loop().call_later(TRIAL_S, self.clear_suspicion, record)
 
-    def acquit(self, record: Record) -> None:
+    def clear_suspicion(self, record: Record) -> None:
         record.losses_in_a_row = 0
         self.release(record)
 
@@ -57,9 +57,9 @@ class Trials:
         """Return True if the request must be given up."""
         record.losses += 1
         record.losses_in_a_row += 1
-        is_guilty = record.is_alone or record.losses >= MAX_LOSSES
+        is_cause = record.is_alone or record.losses >= MAX_LOSSES
         self.release(record)
-        return is_guilty
+        return is_cause
 
     def release(self, record: Record) -> None:
         record.is_alone = False

@@ -20,6 +20,7 @@ JOURNAL_BYTES_HEADER: Final = f"{HEADER_PREFIX}journal-bytes"
 WEIGHTS_HEADER: Final = f"{HEADER_PREFIX}weights"
 CONTENT_TYPE: Final = "application/vnd.elastic-daemon.tunnel.v1"
 STATUS_PATH: Final = "/readyz"
+KEEP_ALIVE_COMMENT: Final = b": keep-alive\n\n"
 
 STATE_INTERVAL_S: Final = 0.5
 """The longest silence of a live API server."""

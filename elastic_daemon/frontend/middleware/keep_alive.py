@@ -11,8 +11,8 @@ from starlette.types import Message, Send
 
 from elastic_daemon.api.error_responses import format_error_event
 from elastic_daemon.api.route_policy import ErrorFormat
+from elastic_daemon.wire.tunnel import KEEP_ALIVE_COMMENT
 
-KEEP_ALIVE_COMMENT = b": keep-alive\n\n"
 EVENT_STREAM = "text/event-stream"
 
 

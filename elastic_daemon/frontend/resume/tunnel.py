@@ -17,7 +17,6 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from elastic_daemon.api.error_responses import error_response
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.middleware.admission_gate import IS_RESUMED
-from elastic_daemon.frontend.middleware.keep_alive import KEEP_ALIVE_COMMENT
 from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL, Journal, ResumeError
 from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS
 from elastic_daemon.wire import tunnel as wire
@@ -124,7 +123,7 @@ class _Tunnel:
             self._head = encode_frame(Frame.HEAD, msgspec.msgpack.encode(ResponseHead(message["status"], headers)))
             return _do_nothing()
         body, more = message.get("body", b""), message.get("more_body", False)
-        frames = encode_frame(Frame.COMMENT if body == KEEP_ALIVE_COMMENT else Frame.DATA, body)
+        frames = encode_frame(Frame.COMMENT if body == wire.KEEP_ALIVE_COMMENT else Frame.DATA, body)
         if entries := journal.take_unsent():
             frames = encode_frame(Frame.JOURNAL, entries) + frames
         if self._head:

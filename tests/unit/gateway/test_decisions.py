@@ -66,11 +66,11 @@ def test_a_burst_of_one_conversation_reaches_every_upstream():
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_only_the_request_that_kills_servers_is_given_up(seed, monkeypatch):
-    """A server takes all requests that may run. It dies if the guilty one is among them."""
+    """A server takes all requests that may run. It dies if the poison request is among them."""
     monkeypatch.setattr(suspects, "TRIAL_S", 3600.0)
     rng, trials = random.Random(seed), Trials()
     records = [Record() for _ in range(rng.randint(1, 60))]
-    guilty, running, given_up = rng.choice(records), {}, []
+    poison, running, given_up = rng.choice(records), {}, []
 
     async def request(record):
         while True:
@@ -79,7 +79,7 @@ async def test_only_the_request_that_kills_servers_is_given_up(seed, monkeypatch
             trials.on_accepted(record)
             running[record] = died = asyncio.get_running_loop().create_future()
             if not await died:
-                return trials.acquit(record)
+                return trials.clear_suspicion(record)
             if trials.on_loss(record):
                 return given_up.append(record)
 
@@ -88,9 +88,9 @@ async def test_only_the_request_that_kills_servers_is_given_up(seed, monkeypatch
         for _ in range(5):
             await asyncio.sleep(0)
         for record in rng.sample(list(running), len(running)):
-            running[record].set_result(guilty in running)
+            running[record].set_result(poison in running)
         running.clear()
-    assert given_up == [guilty] and guilty.losses <= MAX_LOSSES
+    assert given_up == [poison] and poison.losses <= MAX_LOSSES
 
 
 @given(st.lists(st.tuples(st.sampled_from(Frame), st.binary(max_size=40))), st.data())
