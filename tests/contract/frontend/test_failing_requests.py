@@ -130,7 +130,7 @@ async def test_request_fails_if_it_cannot_be_sent(state, after_a_loss, monkeypat
 def make_llm(state, monkeypatch, **attributes):
     """Call `make_llm` with a mock `AsyncLLM` around the test's output processor."""
     llm = Mock(output_processor=state.processor, **attributes)
-    monkeypatch.setattr(openai_app, "BudgetedAsyncLLM", lambda **_: llm)
+    monkeypatch.setattr(openai_app, "ResumableAsyncLLM", lambda **_: llm)
     monkeypatch.setattr(VLLM, "uses_runner_v1", lambda _: True)
     return openai_app.make_llm(Mock(config=state.client.vllm_config), state.client)
 
