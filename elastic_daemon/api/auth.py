@@ -105,7 +105,7 @@ class AuthRules:
             if self.has_key(authorization):
                 return AuthFailure(403, "this route requires the admin key, not an API key")
             return AuthFailure(401, "the admin key is required")
-        if not self.loopback:  # here the hub relays the clients of worker nodes, as the daemon's user
+        if not self.loopback:
             return AuthFailure(403, f"control routes require an admin key on a non-loopback address. {ADMIN_HINT}")
         if self.keys and not self.has_key(authorization):  # necessary, but not sufficient: see `check_caller`
             return AuthFailure(401, "a valid API key is required")

@@ -9,12 +9,14 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-
-import uvicorn
+from typing import TYPE_CHECKING
 
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.settings.tls import TlsConfig
 from watchdog.system import linux
+
+if TYPE_CHECKING:
+    import uvicorn
 
 POLL_INTERVAL_S = 2.0
 

@@ -19,6 +19,7 @@ from elastic_daemon.cli.plan_arguments import add_autoscale_arguments
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
 from elastic_daemon.settings.reference import SettingInfo, all_settings
+from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.schema import DEFAULT_AGENT_DRAIN_TIMEOUT_S, Device, Settings, default_device, is_port
 from elastic_daemon.settings.values import parse_number
 from watchdog.system.completion import add_completion_command
@@ -383,15 +384,18 @@ def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     )
     add("--ranks", type=int, metavar="N", help="rank capacity of this node (default: one per GPU; 1 on CPU)")
     add("--name", default=socket.gethostname(), help="name of this node (default: its host name)")
-    ports_help = "proxy clients on these ports to the head node, whose --host must be reachable"
+    ports_help = "serve clients on these ports, through a gateway to the head node, whose --host must not be loopback"
     add("--ports", type=_parse_ports, default=(), metavar="PORT[,PORT]", help=ports_help)
     add("--host", default=Settings.model_fields["host"].default, help="address for --ports (default: %(default)s)")
+    for name in ("ssl_certfile", "ssl_keyfile", "ssl_ca_certs", "ssl_cert_reqs"):
+        metavar = "N" if name == "ssl_cert_reqs" else "FILE"
+        add(to_flag(name), metavar=metavar, help=f"for --ports: {Settings.model_fields[name].description}")
     add(
         "--shutdown-timeout",
         type=_parse_number,
         default=Settings.model_fields["shutdown_timeout"].default,
         metavar="S",
-        help="seconds for proxied requests to finish at shutdown (default: %(default)s)",
+        help="seconds for requests on --ports to finish at shutdown (default: %(default)s)",
     )
     add(
         "--drain-timeout",

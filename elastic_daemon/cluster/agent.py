@@ -18,7 +18,7 @@ from typing import Final
 
 import structlog
 
-from elastic_daemon.cluster.client_proxy import ClientPorts
+from elastic_daemon.cluster.client_ports import ClientPorts
 from elastic_daemon.cluster.compatibility import node_protocol
 from elastic_daemon.cluster.head_monitor import SILENT_AFTER_S, HeadMonitor
 from elastic_daemon.cluster.rank_proxy import RankProxy
@@ -116,6 +116,7 @@ class Agent:
         self._daemon_id = ""
         self._ready: m.AgentReady | None = None
         self._configure_request: Configure | None = None
+        self._client_policy: m.ClientPolicy | None = None  # of a head that this node has joined and can reach
         self._moves_pending = True  # as the head last reported
         self._supervisor: asyncio.StreamWriter | None = None
         self._state: ReplicatedState | None = None  # for the next head
@@ -124,7 +125,7 @@ class Agent:
         self._logged_error: str | None = None
         self._logged_errors: set[str] = set()
         self._reported_watchdog = m.NodeWatchdogStatus()
-        self._has_join_config = self._joined = self._link_down = False
+        self._has_join_config = self._joined = False
         self._verdicts_resent = False  # to the current supervisor
         self._stop_requested_at: float | None = None
         self._drain_deadline = 0.0  # set by a daemon that is shutting down
@@ -204,8 +205,6 @@ class Agent:
             self._stop_requested_at = now
             self._leave_deadline = now + JOB_STOP_WINDOW_S + self._config.drain_timeout_s
             self._extend_stop_timeout()
-            if not self._accepts_clients:
-                self._clients.stop_listening()
             if self._daemon_id and (self._joined or self._node.ranks.pids):
                 self._tasks.spawn(self._stop_after_drain(now + JOB_STOP_WINDOW_S))
             else:
@@ -257,9 +256,8 @@ class Agent:
                 self._supervisor = None
                 self._has_join_config = self._joined = False
                 self._head.on_disconnect()
-                self._clients.cancel_open()
             if self._head.silent_s > REFUSE_CLIENTS_AFTER_S:
-                self._clients.stop_listening()
+                self._client_policy = None
             await asyncio.sleep(SLOW_RETRY_INTERVAL_S if self._head.silent_s > HEAD_LOST_AFTER_S else RETRY_INTERVAL_S)
 
     def _log_unreachable(self, error: str | None) -> None:
@@ -323,9 +321,9 @@ class Agent:
             case m.JoinAccepted():
                 self._joined = True
                 self._announce_leave()  # a new supervisor does not know of it
-                self._tasks.spawn(self._open_client_ports())
-            case m.HeadHeartbeat(unready_reason, moves_pending):
+            case m.HeadHeartbeat(unready_reason, moves_pending, client_policy):
                 self._unready_reason, self._moves_pending = unready_reason, moves_pending
+                self._client_policy = client_policy or self._client_policy
             case ReplicatedState():
                 self._state = message
             case m.LeaveRejected(reason):
@@ -334,8 +332,6 @@ class Agent:
             case m.ShutdownStarted(remaining_s):
                 self._drain_deadline = time.monotonic() + remaining_s
                 self._extend_stop_timeout()
-                if self._stop_requested_at is not None:
-                    self._tasks.spawn(self._open_client_ports())
             case m.Shutdown(keep_ranks):
                 self._drain_deadline = 0.0
                 if keep_ranks and not self._config.once:
@@ -349,15 +345,6 @@ class Agent:
                 if isinstance(message, FenceEpoch) and not self._verdicts_resent:
                     self._verdicts_resent = True
                     self._node.watchdog_handler.request_resend()
-
-    @property
-    def _accepts_clients(self) -> bool:
-        """A stopping agent still does while the daemon drains, so that clients can poll and scrape through it."""
-        return self._stop_requested_at is None or time.monotonic() < self._drain_deadline
-
-    async def _open_client_ports(self) -> None:
-        if self._accepts_clients:
-            await self._clients.open()
 
     # Joining
 
@@ -422,19 +409,18 @@ class Agent:
             self._check_runtime_dir(None if len(pages) < len(self._node.ranks.pids) else time.monotonic())
             output.ensure_relay_running()
             if self._ready is not None:  # before that, other code waits for children of its own
-                reap_orphans({self._zygote.pid, self._node.watchdog.pid or 0})
+                reap_orphans({self._zygote.pid, self._node.watchdog.pid or 0, *self._clients.pids})
             self._report_watchdog()
-            self._check_link()
+            self._poll_client_ports()
             self._check_head()
             self._notifier.tick(self._status_line, serving=self._joined)
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
-    def _check_link(self) -> None:
-        was_down, self._link_down = self._link_down, self._proxy.unacked_s > REFUSE_CLIENTS_AFTER_S
-        if self._link_down:
-            self._clients.stop_listening()
-        elif was_down and self._joined:
-            self._tasks.spawn(self._open_client_ports())
+    def _poll_client_ports(self) -> None:
+        """A stopping agent keeps them while the daemon drains, so that clients can poll and scrape through it."""
+        is_needed = self._stop_requested_at is None or time.monotonic() < self._drain_deadline
+        is_link_up = self._proxy.unacked_s <= REFUSE_CLIENTS_AFTER_S
+        self._clients.poll(self._client_policy if is_needed and is_link_up else None)
 
     def _check_runtime_dir(self, now: float | None) -> None:
         """Restore a deleted runtime directory. With `now` None, check even if the last check was recent."""

@@ -11,36 +11,29 @@ import os
 import resource
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
-from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from elastic_daemon.cluster.client_proxy import CLIENT_OPEN_TIMEOUT_S, ClientProxyPool
-from elastic_daemon.cluster.proxy_child import ProxyChild
-from elastic_daemon.cluster.relay import (
-    ConnectionActivity,
-    StreamPair,
-    accept_forever,
-    enable_keepalive,
-    relay,
-    wait_readable,
-)
+from elastic_daemon.cluster.relay import StreamPair, enable_keepalive, relay
 from elastic_daemon.controller.nodes.head_failover import HeadInfo
-from elastic_daemon.node.runtime.directory import STORE_FILE
-from elastic_daemon.wire.agent_messages import CLIENT_MARKER, OPEN_ACK, OPEN_DECODER, Endpoint
+from elastic_daemon.node.processes.loop_child import LoopChild
+from elastic_daemon.node.runtime.directory import NODES_SOCKET, STORE_FILE
+from elastic_daemon.wire.agent_messages import GATEWAY_SERVER_NAME, OPEN_ACK, OPEN_DECODER, Endpoint
 from elastic_daemon.wire.codec import encode
+from elastic_daemon.wire.sockets import accept_forever, wait_readable
+from watchdog.system.child import RestartPolicy
 
 Address = tuple[str, int]
 
 OPEN_TIMEOUT_S = 5.0  # for a peer to name its endpoint
 MAX_UNKNOWN_PEERS: Final = 4096  # each TLS handshake has a buffer of 256 KiB
-HUB_HANG_TIMEOUT_S: Final = 12.0
-"""Killing the hub costs all worker nodes their ranks. By this time they have been given up, unless they are needed."""
+CLIENT_HELLO_BYTES: Final = 1024  # OpenSSL puts the server name before its large key shares
+HUB_POLICY: Final = RestartPolicy(backoff_s=(0.0, 0.5), window_s=1.0, hang_timeout_s=12.0, abandons_hung=True)
+"""Killing the hub costs all worker nodes their ranks. After 12 s they have been given up, unless they are needed."""
 
 
 def write_head_file(scratch: Path, store: Address, head: HeadInfo) -> None:
@@ -93,12 +86,10 @@ class UnknownPeers:
 
 
 class Hub:
-    def __init__(self, runtime_dir: Path, context: ssl.SSLContext, public_address: Address) -> None:
+    def __init__(self, runtime_dir: Path, context: ssl.SSLContext) -> None:
         self._runtime_dir = runtime_dir
         self._context = context
-        self._public_address = public_address
         self._unknown = UnknownPeers()
-        self.proxy_pool = ClientProxyPool(partial(self._proxy_connection, CLIENT_OPEN_TIMEOUT_S))
 
     async def serve(self, listener: socket.socket) -> None:
         await accept_forever(listener, self._on_connection)
@@ -107,25 +98,29 @@ class Hub:
         try:
             async with self._unknown.admit(connection, OPEN_TIMEOUT_S):
                 await wait_readable(connection)
-            if is_client := connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == CLIENT_MARKER:
-                connection.recv(1)
+            client_hello = connection.recv(CLIENT_HELLO_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except OSError:  # includes TimeoutError
             return connection.close()
-        if is_client:
-            await self.proxy_pool.submit(connection)
+        if GATEWAY_SERVER_NAME.encode() in client_hello:
+            self._pass_to_frontend(connection)
         else:
-            await self._proxy_connection(OPEN_TIMEOUT_S, connection, ConnectionActivity())
+            await self._proxy_connection(connection)
 
-    async def _proxy_connection(
-        self, open_timeout_s: float, connection: socket.socket, activity: ConnectionActivity
-    ) -> None:
+    def _pass_to_frontend(self, connection: socket.socket) -> None:
+        """Relaying tokens here would delay steps and fences. Without a front end, the gateway tries again."""
+        kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+        with connection, contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, kind) as frontend:
+            frontend.connect(str(self._runtime_dir / NODES_SOCKET))
+            socket.send_fds(frontend, [b"\0"], [connection.fileno()])
+
+    async def _proxy_connection(self, connection: socket.socket) -> None:
         # If the endpoint is down or the peer is not one of our nodes, close the connection without a response.
         with contextlib.ExitStack() as stack, contextlib.suppress(OSError, ValueError):
             started_at = asyncio.get_running_loop().time()
-            async with self._unknown.admit(connection, open_timeout_s):
+            async with self._unknown.admit(connection, OPEN_TIMEOUT_S):
                 peer = await StreamPair.from_accepted(connection, self._context)
                 stack.callback(peer.close)
-            async with asyncio.timeout_at(started_at + open_timeout_s):
+            async with asyncio.timeout_at(started_at + OPEN_TIMEOUT_S):
                 enable_keepalive(peer.writer)
                 if (request := OPEN_DECODER.decode(await peer.reader.readline())) is None:
                     return
@@ -136,26 +131,12 @@ class Hub:
                     return
                 local = await self._connect_endpoint(request.place, store)
             peer.writer.write(OPEN_ACK)
-            await relay(local, peer, activity)
+            await relay(local, peer)
 
     async def _connect_endpoint(self, endpoint: Endpoint, store: Address) -> StreamPair:
         if endpoint == "store":
             return StreamPair(*await asyncio.open_connection(*store))
-        if endpoint == "clients":
-            return StreamPair(*await asyncio.open_connection(*local_client_address(self._public_address)))
         return StreamPair(*await asyncio.open_unix_connection(str(self._runtime_dir / f"{endpoint}.sock")))
-
-
-def local_client_address(public_address: Address) -> Address:
-    """Return the address at which the head node reaches its own public port.
-
-    Raises ConnectionRefusedError for a loopback address, because the daemon trusts its clients there as local users.
-    """
-    host, port = public_address
-    address = ip_address(host)
-    if address.is_loopback:
-        raise ConnectionRefusedError("the head node only listens on loopback")
-    return ("127.0.0.1" if address.version == 4 else "::1") if address.is_unspecified else host, port
 
 
 @dataclass(frozen=True)
@@ -167,12 +148,6 @@ class NodeListener:
     interface: str  # the network interface for collectives between nodes
 
 
-def make_hub_child(node_listener: NodeListener, public_address: Address, runtime_dir: Callable[[], Path]) -> ProxyChild:
+def make_hub_child(node_listener: NodeListener, runtime_dir: Callable[[], Path]) -> LoopChild:
     """Return the hub as a child. Each process calls `runtime_dir`, because the path can change."""
-
-    def prepare() -> Awaitable[None]:
-        hub = Hub(runtime_dir(), node_listener.context, public_address)
-        hub.proxy_pool.start()
-        return hub.serve(node_listener.listener)
-
-    return ProxyChild("hub", prepare, HUB_HANG_TIMEOUT_S)
+    return LoopChild("hub", lambda: Hub(runtime_dir(), node_listener.context).serve(node_listener.listener), HUB_POLICY)

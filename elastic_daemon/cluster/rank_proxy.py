@@ -18,15 +18,15 @@ from typing import Any, Final, NamedTuple
 
 import aiohappyeyeballs
 
-from elastic_daemon.cluster.client_proxy import CLIENT_OPEN_TIMEOUT_S
-from elastic_daemon.cluster.relay import StreamPair, accept_forever, enable_keepalive, get_unacked_s, relay
+from elastic_daemon.cluster.relay import StreamPair, enable_keepalive, get_unacked_s, relay
 from elastic_daemon.controller.nodes.head_failover import HeadInfo
 from elastic_daemon.node.loopback_peer import is_own_user
 from elastic_daemon.node.network import listen_on_loopback
 from elastic_daemon.node.runtime.directory import RuntimeDir
-from elastic_daemon.wire.agent_messages import CLIENT_MARKER, HEAD_DECODER, OPEN_ACK, Endpoint, OpenConnection
+from elastic_daemon.wire.agent_messages import HEAD_DECODER, OPEN_ACK, Endpoint, OpenConnection
 from elastic_daemon.wire.codec import InvalidMessage, encode
 from elastic_daemon.wire.control_server import get_stream_credentials
+from elastic_daemon.wire.sockets import accept_forever
 from elastic_daemon.wire.tls import CONNECT_TIMEOUT_S
 
 DNS_TIMEOUT_S = 0.3  # before the cached addresses are used
@@ -105,13 +105,10 @@ async def connect_to_head(
     """Connect to an endpoint of any head at this address, or only of `head_id`. Raises OSError if it is unreachable."""
     remote = None
     try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_S) as deadline:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             remote = StreamPair(*await connect_by_name(*head))
             try:
                 enable_keepalive(remote.writer)
-                if endpoint == "clients":
-                    remote.writer.write(CLIENT_MARKER)
-                    deadline.reschedule(asyncio.get_running_loop().time() + CLIENT_OPEN_TIMEOUT_S)
                 await remote.writer.start_tls(context)
                 remote.writer.write(encode(OpenConnection(endpoint, head_id)))
                 if await remote.reader.readline() != OPEN_ACK:

@@ -11,48 +11,14 @@ import contextlib
 import socket
 import ssl
 import struct
-import time
-from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple, NoReturn
+from typing import Final, NamedTuple
 
-ACCEPT_BACKOFF_S = 1.0  # after running out of file descriptors or memory
 CHUNK_BYTES: Final = 1 << 18
 DEAD_PEER_TIMEOUT_S: Final = 24
 """Frees the connections of a lost node. It counts from the last packet, which can be a quarter of it before the outage.
 The rest must exceed the daemon's wait for an indispensable node."""
-IDLE_AFTER_S: Final = 1.0  # the tokens of a response are closer together, except during a recovery
 FRAME_HEADER: Final = struct.Struct("!I")  # the frame's length; 0 ends the stream
 TCP_INFO: Final = struct.Struct("=2xBB52xI")  # tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv (in ms)
-
-
-async def wait_readable(sock: socket.socket) -> None:
-    """Wait for data or the end of the stream, without reading."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(fd := sock.fileno(), readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(fd)
-
-
-async def accept_forever(listener: socket.socket, handler: Callable[[socket.socket], Awaitable[None]]) -> NoReturn:
-    """Accept connections until cancelled, and handle each in a task that outlives this one.
-
-    Handlers get plain sockets, because asyncio's streams would read from those that must go to another process.
-    """
-    tasks: set[asyncio.Future[None]] = set()
-    listener.setblocking(False)
-    while True:
-        try:
-            connection, _ = listener.accept()
-        except BlockingIOError:
-            await wait_readable(listener)
-        except OSError as error:
-            await asyncio.sleep(0 if isinstance(error, ConnectionAbortedError) else ACCEPT_BACKOFF_S)
-        else:
-            tasks.add(task := asyncio.ensure_future(handler(connection)))
-            task.add_done_callback(tasks.discard)
-            await asyncio.sleep(0)
 
 
 class StreamPair(NamedTuple):
@@ -89,31 +55,10 @@ def get_unacked_s(sock: socket.socket) -> float:
     return float(ms / 1000) if retransmissions or probes > 1 else 0.0  # the ACK of one probe may be in flight
 
 
-class ConnectionActivity:
-    """Tracks whether a client connection has a request in progress."""
-
-    def __init__(self) -> None:
-        self._awaiting_response = False
-        self._last_response_at = 0.0
-
-    def on_request(self) -> None:
-        self._awaiting_response = True
-
-    def on_response(self) -> None:
-        self._awaiting_response = False
-        self._last_response_at = time.monotonic()
-
-    @property
-    def is_idle(self) -> bool:
-        """True if the last data was a response, and is older than IDLE_AFTER_S."""
-        return not self._awaiting_response and time.monotonic() - self._last_response_at > IDLE_AFTER_S
-
-
-async def relay(local: StreamPair, remote: StreamPair, activity: ConnectionActivity | None = None) -> bool:
+async def relay(local: StreamPair, remote: StreamPair) -> bool:
     """Relay both ways until one connection ends, then close both. Return False if the remote one broke."""
-    activity = activity or ConnectionActivity()
-    sending = asyncio.create_task(_send_frames(local.reader, remote.writer, activity.on_request))
-    receiving = asyncio.create_task(_receive_frames(remote.reader, local.writer, activity.on_response))
+    sending = asyncio.create_task(_send_frames(local.reader, remote.writer))
+    receiving = asyncio.create_task(_receive_frames(remote.reader, local.writer))
     try:
         done, _ = await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
         return all(task.result() for task in done)
@@ -124,13 +69,12 @@ async def relay(local: StreamPair, remote: StreamPair, activity: ConnectionActiv
         remote.close()
 
 
-async def _send_frames(local: asyncio.StreamReader, remote: asyncio.StreamWriter, on_data: Callable[[], None]) -> bool:
+async def _send_frames(local: asyncio.StreamReader, remote: asyncio.StreamWriter) -> bool:
     while True:
         try:
             chunk = await local.read(CHUNK_BYTES)
         except OSError:
             chunk = b""
-        on_data()
         try:
             remote.write(FRAME_HEADER.pack(len(chunk)) + chunk)
             await remote.drain()
@@ -140,9 +84,7 @@ async def _send_frames(local: asyncio.StreamReader, remote: asyncio.StreamWriter
             return True
 
 
-async def _receive_frames(
-    remote: asyncio.StreamReader, local: asyncio.StreamWriter, on_data: Callable[[], None]
-) -> bool:
+async def _receive_frames(remote: asyncio.StreamReader, local: asyncio.StreamWriter) -> bool:
     while True:
         try:
             (length,) = FRAME_HEADER.unpack(await remote.readexactly(FRAME_HEADER.size))
@@ -151,7 +93,6 @@ async def _receive_frames(
             return False
         if not chunk:
             return True
-        on_data()
         try:
             local.write(chunk)
             await local.drain()

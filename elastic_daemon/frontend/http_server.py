@@ -13,7 +13,9 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property, partial
 from http import HTTPStatus
+from pathlib import Path
 from typing import Protocol, cast
 
 import structlog
@@ -29,6 +31,7 @@ from vllm.v1.engine.async_llm import AsyncLLM
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.edge import add_edge_middleware
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
+from elastic_daemon.api.listeners import RateLimitedLog
 from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.api.ssl_refresh import reload_certificate_async
 from elastic_daemon.errors import ConfigError
@@ -47,7 +50,7 @@ from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_req
 from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
-from elastic_daemon.frontend.resume.tunnel import TunnelMiddleware
+from elastic_daemon.frontend.resume.tunnel import FROM_NODE, TunnelMiddleware
 from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.settings.tls import TlsConfig, TlsError
@@ -57,6 +60,7 @@ from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import retry_forever
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
+from elastic_daemon.wire.tls import load_server_context
 from elastic_daemon.wire.tunnel import ServerState
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 
@@ -66,6 +70,7 @@ CERT_RELOAD_WAIT_S = 0.1
 """How long a reload waits for the certificate, delaying memberships and tokens. After that it loads asynchronously."""
 
 DRAIN_POLL_INTERVAL_S = 0.05
+NODE_HANDSHAKE_TIMEOUT_S = 5.0
 
 
 def tune_runtime() -> None:
@@ -119,6 +124,9 @@ class ApiServerLike(Protocol):
     async def accept(self, listeners: Sequence[socket.socket]) -> None:
         """Begin to accept connections. The server must have started, and not be stopping."""
 
+    async def serve_node_connection(self, connection: socket.socket) -> None:
+        """Serve a connection to the hub that claims to be from a worker node's gateway."""
+
     async def aclose(self) -> None: ...
 
     @property
@@ -170,6 +178,7 @@ class ApiServer:
         self._cert_reload_tasks: set[asyncio.Task[None]] = set()
         self._cert_reload_lock = asyncio.Lock()
         self._draining = asyncio.Event()
+        self._node_errors = RateLimitedLog()
         self.exposition = RegistryRenderer(REGISTRY)
         self._llm: AsyncLLM
         self._auth: AuthMiddleware
@@ -203,7 +212,7 @@ class ApiServer:
         self._auth = AuthMiddleware(self._proxy, _access_rules(settings))
         self._size_limits = SizeLimitMiddleware(self._auth, settings.max_body_bytes)
         app = add_edge_middleware(self._size_limits, vars(deployment.args))
-        if settings.gateway_key is not None:
+        if settings.serves_gateways:
             weights = self._fork_request.weights_id
             app = TunnelMiddleware(app, settings.gateway_key, weights, self._get_state, self._has_room)
         _configure_uvicorn_logging()
@@ -287,10 +296,10 @@ class ApiServer:
         self._sandboxes.close()
         self._llm.shutdown()
 
-    def _make_protocol(self) -> BoundedHttpProtocol:
+    def _make_protocol(self, **state: object) -> BoundedHttpProtocol:
         server = self._server
         protocol = cast(type[BoundedHttpProtocol], server.config.http_protocol_class)
-        return protocol(server.config, server.server_state, server.lifespan.state, asyncio.get_running_loop())
+        return protocol(server.config, server.server_state, server.lifespan.state | state, asyncio.get_running_loop())
 
     async def accept(self, listeners: Sequence[socket.socket]) -> None:
         config, loop = self._server.config, asyncio.get_running_loop()
@@ -311,6 +320,24 @@ class ApiServer:
             await loop.connect_accepted_socket(self._make_protocol, connection, ssl=self._get_ssl_context(connection))
         except OSError:  # the client disconnected, or the TLS handshake failed
             connection.close()
+
+    async def serve_node_connection(self, connection: socket.socket) -> None:
+        make_protocol = partial(self._make_protocol, **{FROM_NODE: True})
+        try:
+            await asyncio.get_running_loop().connect_accepted_socket(
+                make_protocol, connection, ssl=self._node_context, ssl_handshake_timeout=NODE_HANDSHAKE_TIMEOUT_S
+            )
+        except OSError:  # it has disconnected, or lacks the nodes' key
+            connection.close()
+        except ConfigError as error:
+            self._node_errors.error("clients_refused", reason=str(error))
+            connection.close()
+
+    @cached_property
+    def _node_context(self) -> ssl.SSLContext:
+        """Loaded on first use, so that a missing file cannot keep a front end from starting. Raises ConfigError."""
+        assert self._fork_request.settings.hosts_key is not None
+        return load_server_context(Path(self._fork_request.settings.hosts_key))
 
     @property
     def connections(self) -> int:

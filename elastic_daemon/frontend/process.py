@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import socket
 import time
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
@@ -27,6 +28,7 @@ from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 from elastic_daemon.frontend.api_servers.pool import ApiServerPool
 from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
+from elastic_daemon.frontend.node_connections import receive_node_connections
 from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
 from elastic_daemon.frontend.requests.poison import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.frontend.sandbox.offload import start_sandboxes
@@ -140,6 +142,13 @@ class Frontend:
         await self._has_membership.wait()
         if not self._api.stopping:
             await self._api.accept(listeners)
+            if (path := self._fork_request.nodes_socket) is not None and self._fork_request.settings.hosts_key:
+                await receive_node_connections(path, self._serve_node_connection)
+
+    async def _serve_node_connection(self, connection: socket.socket) -> None:
+        if self._api.stopping:
+            return connection.close()
+        await self._api.serve_node_connection(connection)
 
     def _send(self, message: FromFrontend) -> None:
         if not self._writer.is_closing():  # otherwise the next supervisor requests what it needs

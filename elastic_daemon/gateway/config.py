@@ -8,14 +8,19 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.tls import TlsConfig
 
 
 class Target(NamedTuple):
-    """One URL of the command line. Each address of its host is an upstream."""
+    """One URL of the command line. Each address of its host is an upstream.
+
+    TLS expects the certificate of `server_name`, or else of the host.
+    """
 
     scheme: str
     host: str
     port: int
+    server_name: str | None = None
 
     @classmethod
     def parse(cls, url: str) -> Target:
@@ -34,7 +39,10 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True)
 class GatewayConfig:
-    """`max_memory_bytes` applies to each worker. `upstream_tls` verifies the daemons of https targets."""
+    """`max_memory_bytes` applies to each worker. `upstream_tls` verifies the daemons of https targets.
+
+    Without `has_own_probes`, probes and `/metrics` go to a daemon like any other route.
+    """
 
     targets: tuple[Target, ...]
     key: str = field(repr=False)
@@ -43,5 +51,6 @@ class GatewayConfig:
     shutdown_timeout_s: float = 600.0
     max_body_bytes: int = 64 << 20
     max_memory_bytes: int = 1 << 30
-    tls: ssl.SSLContext | None = None
+    tls: TlsConfig | None = None
     upstream_tls: ssl.SSLContext | None = None
+    has_own_probes: bool = True

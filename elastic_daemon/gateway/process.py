@@ -1,4 +1,4 @@
-"""The gateway's main process: it owns the port, and keeps its workers running."""
+"""The gateway's main process: it owns the ports, and keeps its workers running."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import signal
 import socket
 import time
+from collections.abc import Sequence, Set
 from functools import partial
 from typing import Final
 
@@ -15,67 +16,72 @@ import uvloop
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.gateway.metrics import SharedCounts
 from elastic_daemon.gateway.server import ABORT_TIMEOUT_S, GatewayServer
-from elastic_daemon.node.processes.fork import ForkedProcess, fork
-from watchdog.system.child import Child, Exited, NotStarted, RestartPolicy
+from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S
+from elastic_daemon.node.processes.exit_status import log_child_event
+from elastic_daemon.node.processes.loop_child import LoopChild
+from watchdog.system.child import RestartPolicy
 from watchdog.system.sd_notify import SystemdNotifier
 
 log = structlog.get_logger(__name__)
 
-RESTART_POLICY: Final = RestartPolicy(backoff_s=(0.0, 0.5), window_s=5.0)
+RESTART_POLICY: Final = RestartPolicy(backoff_s=(0.0, 0.5), window_s=5.0, hang_timeout_s=HANG_TIMEOUT_S)
 POLL_INTERVAL_S: Final = 0.5
-STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+EXIT_TIMEOUT_S: Final = 3 * ABORT_TIMEOUT_S
+"""For the workers to exit after the shutdown timeout."""
+DRAIN_SIGNAL, ABORT_SIGNAL = signal.SIGUSR1, signal.SIGUSR2
+"""From the main process to its workers."""
 
 
-def run_gateway(config: GatewayConfig, listener: socket.socket, workers: int, notifier: SystemdNotifier) -> int:
-    """Serve until SIGTERM or SIGINT, and drain. A second signal ends the requests at once."""
-    signals = {*STOP_SIGNALS, signal.SIGCHLD}
-    signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+def run_gateway(
+    config: GatewayConfig,
+    listeners: Sequence[socket.socket],
+    workers: int,
+    notifier: SystemdNotifier,
+    stop_signals: Set[int] = frozenset({signal.SIGTERM, signal.SIGINT}),
+    log_name: str = "gateway_worker",
+) -> int:
+    """Serve until one of `stop_signals`, and drain. Another one ends the requests at once."""
+    signals = {*stop_signals, signal.SIGCHLD}
+    signal.pthread_sigmask(signal.SIG_BLOCK, {*signals, DRAIN_SIGNAL, ABORT_SIGNAL})
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     counts = SharedCounts(workers)
     children = [
-        Child(
-            partial(fork, f"gateway worker {index}", partial(_run_worker, config, listener, counts, index)),
-            RESTART_POLICY,
-        )
-        for index in range(workers)
+        LoopChild(f"gateway worker {n}", partial(_serve, config, listeners, counts, n), RESTART_POLICY, uvloop.run)
+        for n in range(workers)
     ]
-    while True:
-        for index, child in enumerate(children):
-            _poll(index, child)
-        notifier.tick(lambda: f"serving with {sum(bool(child.pid) for child in children)} workers", serving=True)
+
+    def is_stop_requested() -> bool:
         received = signal.sigtimedwait(signals, min(POLL_INTERVAL_S, *(child.next_poll_s for child in children)))
-        if received is not None and received.si_signo in STOP_SIGNALS:
-            break
-    log.info("gateway_stopping", timeout_s=config.shutdown_timeout_s)
-    timeout_s = config.shutdown_timeout_s + 3 * ABORT_TIMEOUT_S
-    notifier.notify_stopping(timeout_s)
-    listener.close()
-    for child in children:
-        child.stop(signal.SIGTERM)
-    deadline = time.monotonic() + timeout_s
-    while any(child.pid for child in children) and time.monotonic() < deadline:
-        notifier.tick(lambda: "draining", serving=True)
-        if (received := signal.sigtimedwait(signals, POLL_INTERVAL_S)) and received.si_signo in STOP_SIGNALS:
-            break
+        return received is not None and received.si_signo in stop_signals
+
+    def stop_workers(signum: int, timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
         for child in children:
-            child.check()
+            child.stop(signum)
+        while any(child.pid for child in children) and time.monotonic() < deadline:
+            notifier.tick(lambda: "draining", serving=True)
+            if is_stop_requested() and signum == DRAIN_SIGNAL:
+                return
+            for child in children:
+                child.check()
+
+    while not is_stop_requested():
+        for child in children:
+            log_child_event(log_name, child.poll())
+        notifier.tick(lambda: f"serving with {sum(bool(child.pid) for child in children)} workers", serving=True)
+    log.info("gateway_stopping")
+    notifier.notify_stopping(config.shutdown_timeout_s + EXIT_TIMEOUT_S)
+    for listener in listeners:
+        listener.close()
+    stop_workers(DRAIN_SIGNAL, config.shutdown_timeout_s)
+    stop_workers(ABORT_SIGNAL, EXIT_TIMEOUT_S)
     return 0  # any remaining worker dies with this process
 
 
-def _poll(index: int, child: Child[ForkedProcess]) -> None:
-    match child.poll():
-        case Exited(returncode):
-            log.error("gateway_worker_exited", worker=index, status=returncode)
-        case NotStarted(error, repeated=False):
-            log.error("gateway_worker_not_started", worker=index, reason=error.strerror)
-
-
-def _run_worker(config: GatewayConfig, listener: socket.socket, counts: SharedCounts, index: int) -> None:
-    async def serve() -> None:
-        server = GatewayServer(config, counts)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, server.stop)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # SIGINT stays blocked: the parent handles it
-        await server.serve(listener)
-
+async def _serve(config: GatewayConfig, listeners: Sequence[socket.socket], counts: SharedCounts, index: int) -> None:
     counts.claim_row(index)
-    uvloop.run(serve())
+    server, loop = GatewayServer(config, counts), asyncio.get_running_loop()
+    loop.add_signal_handler(DRAIN_SIGNAL, server.drain)
+    loop.add_signal_handler(ABORT_SIGNAL, server.abort)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {DRAIN_SIGNAL, ABORT_SIGNAL})
+    await server.serve(listeners)

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import io
+import math
 import socket
+import ssl
 import time
+from collections.abc import Sequence
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
+import structlog
 from aiohttp import ClientConnectorError, ConnectionTimeoutError, web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from elastic_daemon.api.listeners import BACKLOG
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
+from elastic_daemon.api.ssl_refresh import watch_files
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.gateway.exchange import TICK_S, Exchange, Shared
 from elastic_daemon.gateway.headers import filter_headers, make_upstream_headers
@@ -21,6 +27,9 @@ from elastic_daemon.gateway.memory import Allocation, MemoryBudget
 from elastic_daemon.gateway.metrics import Count, SharedCounts
 from elastic_daemon.gateway.reply import ClientGone, make_error_response
 from elastic_daemon.gateway.upstreams import CONNECTION_ERRORS, Upstreams
+from elastic_daemon.settings.tls import TlsConfig, TlsError
+
+log = structlog.get_logger(__name__)
 
 INFERENCE_PATHS: Final = tuple(path for path in ROUTE_POLICIES if "{" not in path)
 """Repeating these is harmless. They match as suffixes, because a daemon may have a `--root-path`."""
@@ -40,6 +49,14 @@ class _Refused(Exception):
         self.status = status
 
 
+def _renew_certificate(tls: TlsConfig, context: ssl.SSLContext) -> None:
+    try:
+        tls.check()  # a failure halfway through loading would leave the context without a usable key
+        tls.load_into(context)
+    except TlsError as error:
+        log.warning("certificate_unreadable", reason=str(error))
+
+
 class GatewayServer:
     def __init__(self, config: GatewayConfig, counts: SharedCounts) -> None:
         self._config, self._counts = config, counts
@@ -52,12 +69,20 @@ class GatewayServer:
         )
         self._exchanges: set[Exchange] = set()
         self._uploads = 0
+        self._exit_at = math.inf
 
-    def stop(self) -> None:
+    def drain(self) -> None:
         self._stopping.set()
 
-    async def serve(self, listener: socket.socket) -> None:
-        """Serve until `stop`, and then until the running requests have ended."""
+    def abort(self) -> None:
+        """End the running requests with an error."""
+        self._stopping.set()
+        self._exit_at = time.monotonic() + ABORT_TIMEOUT_S
+        for exchange in self._exchanges:
+            exchange.shut_down()
+
+    async def serve(self, listeners: Sequence[socket.socket]) -> None:
+        """Serve until `drain`, and then until the running requests have ended."""
         server = web.Server(
             self._handle,
             handler_cancellation=True,
@@ -65,25 +90,22 @@ class GatewayServer:
             auto_decompress=False,
             keepalive_timeout=KEEP_ALIVE_S,
         )
-        loop = asyncio.get_running_loop()
+        loop, tls = asyncio.get_running_loop(), self._config.tls
+        context = None if tls is None else tls.make_context()
         async with asyncio.TaskGroup() as tasks:
-            jobs = tasks.create_task(self._upstreams.run()), tasks.create_task(self._tick())
-            accepting = await loop.create_server(server, sock=listener, ssl=self._config.tls, backlog=BACKLOG)
+            jobs = [tasks.create_task(self._upstreams.run()), tasks.create_task(self._tick())]
+            if tls is not None and context is not None:
+                jobs.append(tasks.create_task(watch_files(tls.files, partial(_renew_certificate, tls, context))))
+            accepting = [await loop.create_server(server, sock=one, ssl=context, backlog=BACKLOG) for one in listeners]
             await self._stopping.wait()
-            accepting.close()
-            await self._wait_until_idle(self._config.shutdown_timeout_s)
-            for exchange in self._exchanges:
-                exchange.shut_down()
-            await self._wait_until_idle(ABORT_TIMEOUT_S)
+            for port in accepting:
+                port.close()
+            while (self._exchanges or self._uploads) and time.monotonic() < self._exit_at:
+                await asyncio.sleep(TICK_S / 5)
             server.pre_shutdown()
             await server.shutdown(ABORT_TIMEOUT_S)
             for job in jobs:
                 job.cancel()
-
-    async def _wait_until_idle(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
-        while (self._exchanges or self._uploads) and time.monotonic() < deadline:
-            await asyncio.sleep(TICK_S / 5)
 
     async def _tick(self) -> None:
         while True:
@@ -112,6 +134,8 @@ class GatewayServer:
         return response
 
     def _answer_probe(self, request: web.BaseRequest) -> web.Response | None:
+        if not self._config.has_own_probes:
+            return None
         if request.path == "/livez":
             return web.json_response({"status": "ok"})
         if request.path in READY_PATHS:

@@ -45,7 +45,7 @@ class Upstream:
         self._config = config
         self._options: dict[str, Any] = {"allow_redirects": False}
         if target.scheme == "https":
-            self._options |= {"server_hostname": target.host, "ssl": config.upstream_tls}
+            self._options |= {"server_hostname": target.server_name or target.host, "ssl": config.upstream_tls}
         self._session: aiohttp.ClientSession | None = None
         self._users: dict[aiohttp.ClientSession, int] = {}
 

@@ -54,6 +54,10 @@ class TlsConfig:
 
     def check(self) -> None:
         """Raise TlsError if a server cannot use this configuration."""
+        self.make_context()
+
+    def make_context(self) -> ssl.SSLContext:
+        """Return a server's context. Raises TlsError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.load_into(context)
         if self.cert_reqs != ssl.CERT_NONE and self.ca_certs is None:
@@ -63,6 +67,8 @@ class TlsConfig:
                 context.set_ciphers(self.ciphers)
         except ssl.SSLError as error:
             raise TlsError("ssl_ciphers", self.ciphers, describe_os_error(error)) from error
+        context.verify_mode = ssl.VerifyMode(self.cert_reqs)
+        return context
 
     def _cert_chain_error(self, error: OSError) -> TlsError:
         """Find out which file is at fault, which OpenSSL does not report."""

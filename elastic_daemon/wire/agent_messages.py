@@ -13,24 +13,23 @@ from elastic_daemon.wire.codec import Decoder
 from elastic_daemon.wire.node_messages import NodeCommand, NodeReport
 from elastic_daemon.wire.zygote_messages import Configure, ModelInfo
 
-Endpoint = Literal["control", "input", "output", "store", "clients", "head"]
-"""A connection's target on the head node: the supervisor, the front end's ZMQ sockets, the store or the public port.
+Endpoint = Literal["control", "input", "output", "store", "head"]
+"""A connection's target on the head node: the supervisor, the front end's ZMQ sockets or the store.
 The hub itself responds to `head`, with one line of `HeadInfo`."""
 
 
 @dataclass(frozen=True)
 class OpenConnection:
-    """The first line on each connection from a worker node. The hub forwards the rest to the endpoint `place`. A
-    connection for a client sends the byte `C` before the TLS handshake. If `head` is set, only the head with
-    that id accepts."""
+    """The first line on each connection from a worker node. The hub forwards the rest to the endpoint `place`. If
+    `head` is set, only the head with that id accepts."""
 
     wire_tag = "Open"
     place: Endpoint
     head: str = ""
 
 
-CLIENT_MARKER = b"C"
-"""Precedes TLS on a connection that carries a client, so that the hub can pass it to another process."""
+GATEWAY_SERVER_NAME = "gateway.elastic-daemon.invalid"
+"""The TLS server name with which a worker node's gateway connects. The hub passes such a socket to the front end."""
 OPEN_DECODER: Decoder[OpenConnection] = Decoder(OpenConnection)
 HEAD_DECODER: Decoder[HeadInfo] = Decoder(HeadInfo)
 STATE_DECODER: Decoder[ReplicatedState] = Decoder(ReplicatedState)
@@ -152,12 +151,24 @@ class Shutdown:
 
 
 @dataclass(frozen=True)
+class ClientPolicy:
+    """How the head's own port is protected, which a worker node's client ports must match."""
+
+    is_loopback: bool
+    requires_tls: bool
+    requires_client_certs: bool
+    max_body_bytes: int
+
+
+@dataclass(frozen=True)
 class HeadHeartbeat:
     """Sent twice a second. `unready_reason` is null if the node's readiness probe should succeed. While
-    `moves_pending`, requests may still need the KV blocks of ranks that have left."""
+    `moves_pending`, requests may still need the KV blocks of ranks that have left. `client_policy` is null until the
+    node has joined."""
 
     unready_reason: str | None
     moves_pending: bool = True
+    client_policy: ClientPolicy | None = None
 
 
 @dataclass(frozen=True)

@@ -134,7 +134,8 @@ class FrontendSettings:
     queue. `max_body_bytes`, `max_request_cpu_s`, `max_request_memory_bytes`, `log_level` and `ignore_rank_header`
     mirror the daemon's settings.
 
-    `in_handover` tells gateways that a standby takes over as soon as their requests have left.
+    `in_handover` tells gateways that a standby takes over as soon as their requests have left. With `hosts_key`,
+    the gateways of worker nodes may connect.
     """
 
     keys: tuple[str, ...] = field(repr=False)
@@ -150,6 +151,11 @@ class FrontendSettings:
     ignore_rank_header: bool
     in_handover: bool = False
     gateway_key: str | None = field(default=None, repr=False)
+    hosts_key: str | None = None
+
+    @property
+    def serves_gateways(self) -> bool:
+        return self.gateway_key is not None or self.hosts_key is not None
 
 
 @dataclass(frozen=True)

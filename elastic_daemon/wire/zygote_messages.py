@@ -83,7 +83,8 @@ class ForkFrontend:
 
     `control_socket` and `http_socket` belong to the supervisor. Ranks connect to `input_address` and `output_address`.
     `settings` is a `FrontendSettings`, and `tls` is null for plain HTTP. On `relay_socket` the front end accepts the
-    requests that the supervisor has held for it. The zygote fills in `weights_id` if gateways need it.
+    requests that the supervisor has held for it, and on `nodes_socket` the connections of worker nodes' gateways. The
+    zygote fills in `weights_id` if gateways need it.
     """
 
     control_socket: str
@@ -94,6 +95,7 @@ class ForkFrontend:
     input_address: str
     output_address: str
     relay_socket: str | None = None
+    nodes_socket: str | None = None
     weights_id: str = ""
 
     @property

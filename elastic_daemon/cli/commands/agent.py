@@ -21,9 +21,9 @@ from elastic_daemon import __version__
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
 from elastic_daemon.cluster.agent import Agent, AgentConfig
-from elastic_daemon.cluster.client_proxy import ClientPorts
+from elastic_daemon.cluster.client_ports import ClientPorts, PortsConfig
 from elastic_daemon.cluster.health_server import HealthServer
-from elastic_daemon.cluster.rank_proxy import HeadAddress, RankProxy, connect_to_head
+from elastic_daemon.cluster.rank_proxy import HeadAddress, RankProxy
 from elastic_daemon.errors import NETWORK_DOWN_ERRNOS, ConfigError
 from elastic_daemon.head.master.upgrade import EXPORTED_ENV_VARS
 from elastic_daemon.head.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
@@ -43,7 +43,10 @@ from watchdog.system.stop_signals import STOP_SIGNALS, defer_stop_signal, take_d
 
 log = structlog.get_logger(__name__)
 
-SHARED_SETTINGS: Final = ("hosts_key", "device", "runtime_dir", "host", "shutdown_timeout", "watchdog_flags")
+SHARED_SETTINGS: Final = (
+    "hosts_key", "device", "runtime_dir", "host", "shutdown_timeout", "watchdog_flags", "ssl_certfile", "ssl_keyfile",
+    "ssl_ca_certs", "ssl_cert_reqs",
+)  # fmt: skip
 """Flags that are also settings of `serve`, and are validated in the same way."""
 
 RESOLVE_RETRY_S: Final = 1.0
@@ -71,7 +74,8 @@ def run_agent(args: argparse.Namespace) -> int:
     reserve_title_space()
     # Ignore other variables: they may configure a daemon on the same machine.
     environ = {name: os.environ[name] for name in EXPORTED_ENV_VARS if name in os.environ}
-    settings = SettingsSources({name: getattr(args, name) for name in SHARED_SETTINGS}, environ).load().settings
+    flags = {name: value for name in SHARED_SETTINGS if (value := getattr(args, name)) is not None}
+    settings = SettingsSources(flags, environ).load().settings
     options = AgentOptions(args.once, args.drain_timeout, args.head_timeout, args.health_port)
     return join_head_node(settings, args.first, args.ranks, args.name, args.ports, options)
 
@@ -81,7 +85,7 @@ def join_head_node(
 ) -> int:
     """Run an agent until SIGTERM or SIGINT, or with `once` until the daemon stops. Raises ElasticError.
 
-    `ranks` is the node's capacity (None: derived from its GPUs). Clients on `ports` are proxied to the head node.
+    `ranks` is the node's capacity (None: derived from its GPUs). A gateway serves clients on `ports`.
     """
     export_log_settings(settings)
     notifier = SystemdNotifier(NotifyConfig.pop_from_env())  # before any child can inherit the variables
@@ -95,7 +99,10 @@ def join_head_node(
     require_modelscope(os.environ)
     assert settings.hosts_key is not None
     context = load_client_context(settings.hosts_key)
-    listeners = tuple(bind_listener(settings.host, port, listen=False) for port in ports)
+    for port in ports:  # fail now, and not once the node has joined
+        bind_listener(settings.host, port, listen=False).close()
+    if ports and settings.tls is not None:
+        settings.tls.check()
     prepare_process(settings.runtime_dir)
     configure_logging()
     warn_if_oom_kills_cgroup()
@@ -106,8 +113,10 @@ def join_head_node(
         name, __version__, settings.device, ranks, interface, options.once, settings.watchdog_flags, *timeouts,
         hosts_key=settings.hosts_key,
     )  # fmt: skip
-    drain_timeout_s = settings.shutdown_timeout if listeners else 0.0
-    clients = ClientPorts(listeners, partial(connect_to_head, head, context, "clients"), drain_timeout_s)
+    drain_timeout_s = min(settings.shutdown_timeout, FOREVER_S)
+    clients = ClientPorts(
+        PortsConfig(settings.host, ports, settings.tls, head, str(settings.hosts_key), drain_timeout_s)
+    )
     defer_stop_signal()
     with contextlib.closing(RuntimeDir(settings.runtime_dir)) as runtime:
         return asyncio.run(_run_agent_loop(config, runtime, head, context, notifier, clients, options.health_port))

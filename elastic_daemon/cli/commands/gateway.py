@@ -44,17 +44,17 @@ def run_gateway_command(args: argparse.Namespace) -> int:
     set_process_title("gateway")
     url = local_url(args.host, listener.getsockname()[1], secure=config.tls is not None)
     log.info("gateway_serving", url=url, workers=args.workers)
-    return run_gateway(config, listener, args.workers, notifier)
+    return run_gateway(config, [listener], args.workers, notifier)
 
 
-def _load_server_tls(args: argparse.Namespace) -> ssl.SSLContext | None:
+def _load_server_tls(args: argparse.Namespace) -> TlsConfig | None:
     if args.ssl_certfile is None:
         if args.ssl_keyfile is not None:
             raise ConfigError("--ssl-keyfile requires --ssl-certfile")
         return None
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    TlsConfig(str(args.ssl_certfile), args.ssl_keyfile and str(args.ssl_keyfile)).load_into(context)
-    return context
+    tls = TlsConfig(str(args.ssl_certfile), args.ssl_keyfile and str(args.ssl_keyfile))
+    tls.check()
+    return tls
 
 
 def _load_upstream_tls(args: argparse.Namespace) -> ssl.SSLContext | None:

@@ -55,10 +55,10 @@ class ApiServerHandle:
     def send_message(self, message: ToApiServer) -> None:
         self.send(encode_control(message))
 
-    def pass_connection(self, connection: socket.socket) -> bool:
-        """Pass a client connection to the API server. Return False if it cannot take one now."""
+    def pass_connection(self, connection: socket.socket, kind: bytes) -> bool:
+        """Pass a connection to the API server. Return False if it cannot take one now."""
         try:
-            socket.send_fds(self.sockets.connections, [b"\0"], [connection.fileno()])
+            socket.send_fds(self.sockets.connections, [kind], [connection.fileno()])
         except OSError:  # it has died, or a few hundred connections are already queued
             return False
         self.connections_sent += 1

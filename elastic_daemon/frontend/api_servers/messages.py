@@ -20,6 +20,9 @@ from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 
 Frame = bytes | bytearray | memoryview
 
+CLIENT_CONNECTION, NODE_CONNECTION = b"c", b"n"
+"""The byte that accompanies a passed socket: it is from the public port, or from a worker node's gateway."""
+
 
 class PacketType(IntEnum):
     CONTROL = 0

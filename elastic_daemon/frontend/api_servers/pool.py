@@ -28,7 +28,9 @@ from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.api_servers.handle import ApiServerHandle
 from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 from elastic_daemon.frontend.api_servers.messages import (
+    CLIENT_CONNECTION,
     FROM_API_SERVER,
+    NODE_CONNECTION,
     AbortRequests,
     ApiServerReady,
     ApiServerStatus,
@@ -165,10 +167,14 @@ class ApiServerPool:
                 return
             connection.close()
 
-    def _dispatch_connection(self, connection: socket.socket) -> bool:
+    async def serve_node_connection(self, connection: socket.socket) -> None:
+        with connection:  # if no API server can take it, the gateway connects again
+            self._dispatch_connection(connection, NODE_CONNECTION)
+
+    def _dispatch_connection(self, connection: socket.socket, kind: bytes = CLIENT_CONNECTION) -> bool:
         """Pass a connection to the responsive API server with the fewest, or to any if none is responsive."""
         candidates = sorted(self._responsive_processes() or self._processes, key=lambda process: process.connections)
-        return any(process.pass_connection(connection) for process in candidates)
+        return any(process.pass_connection(connection, kind) for process in candidates)
 
     async def _retry_dispatch(self, connection: socket.socket, listener: socket.socket) -> None:
         """Retry until an API server takes the connection. Further clients wait in the listen backlog."""

@@ -15,6 +15,7 @@ import uvloop
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.api_servers.launcher import ApiServerSockets
 from elastic_daemon.frontend.api_servers.messages import (
+    NODE_CONNECTION,
     TO_API_SERVER,
     ApiServerReady,
     ApiServerStatus,
@@ -117,7 +118,8 @@ class ApiServerProcess:
             for fd in fds:
                 connection = socket.socket(fileno=fd)
                 connection.setblocking(False)
-                self._tasks.spawn(self._api.serve_connection(connection))
+                serve = self._api.serve_node_connection if data == NODE_CONNECTION else self._api.serve_connection
+                self._tasks.spawn(serve(connection))
 
     async def _receive_loop(self, reader: asyncio.StreamReader) -> None:
         while True:

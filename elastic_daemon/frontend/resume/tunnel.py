@@ -22,6 +22,9 @@ from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS
 from elastic_daemon.wire import tunnel as wire
 from elastic_daemon.wire.tunnel import Frame, ResponseHead, ServerState, ServerStatus, encode_frame
 
+FROM_NODE: Final = "elastic_from_node"
+"""A key in the ASGI state of connections that have presented the nodes' certificate, and so need no gateway key."""
+
 _KEY_HEADER: Final = wire.KEY_HEADER.encode()
 _JOURNAL_BYTES_HEADER: Final = wire.JOURNAL_BYTES_HEADER.encode()
 _HEADER_PREFIX: Final = wire.HEADER_PREFIX.encode()
@@ -31,9 +34,14 @@ class TunnelMiddleware:
     """Passes requests without a gateway's key on unchanged. That key replaces no API key."""
 
     def __init__(
-        self, app: ASGIApp, key: str, weights: str, get_state: Callable[[], ServerState], has_room: Callable[[], bool]
+        self,
+        app: ASGIApp,
+        key: str | None,
+        weights: str,
+        get_state: Callable[[], ServerState],
+        has_room: Callable[[], bool],
     ) -> None:
-        self._app, self._key, self._weights = app, key.encode(), weights
+        self._app, self._key, self._weights = app, None if key is None else key.encode(), weights
         self._get_state, self._has_room = get_state, has_room
         self._headers = [
             (b"content-type", wire.CONTENT_TYPE.encode()),
@@ -48,22 +56,28 @@ class TunnelMiddleware:
         CURRENT_IDS.set(None)
         IS_RESUMED.set(False)
         headers = dict(scope["headers"]) if scope["type"] == "http" else {}
-        if (key := headers.get(_KEY_HEADER)) is None:
+        from_node = FROM_NODE in scope.get("state", ())
+        if (key := headers.get(_KEY_HEADER)) is None or (self._key is None and not from_node):
             return await self._app(scope, receive, send)
-        if not hmac.compare_digest(key, self._key):
+        get_state = self._get_state_for_node if from_node else self._get_state
+        if not from_node and not hmac.compare_digest(key, self._key or b""):
             response: Response = error_response(403, "ForbiddenError", "this daemon has another gateway key")
         elif scope["method"] == "GET" and scope["path"] == wire.STATUS_PATH:
-            status = ServerStatus(self._get_state(), self._weights, self._has_room())
+            status = ServerStatus(get_state(), self._weights, self._has_room())
             response = Response(msgspec.json.encode(status), media_type=wire.CONTENT_TYPE)
         else:
-            return await self._serve(scope, receive, send, int(headers.get(_JOURNAL_BYTES_HEADER, 0)))
+            journal_bytes = int(headers.get(_JOURNAL_BYTES_HEADER, 0))
+            return await self._serve(scope, receive, send, _Tunnel(send, get_state), journal_bytes)
         await response(scope, receive, send)
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send, journal_bytes: int) -> None:
+    def _get_state_for_node(self) -> ServerState:
+        """A worker node has no other daemon to turn to, so its clients get this one's own refusals."""
+        return state if (state := self._get_state()) is ServerState.HANDING_OVER else ServerState.READY
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send, tunnel: _Tunnel, journal_bytes: int) -> None:
         # This tells the gateway that the request has arrived, and so may be to blame if this server dies.
         await send({"type": "http.response.start", "status": 200, "headers": self._headers})
-        tunnel = _Tunnel(send, self._get_state)
-        if (state := self._get_state()) is not ServerState.READY:
+        if (state := tunnel.get_state()) is not ServerState.READY:
             return await tunnel.end(Frame.RETRY, f"it is {state.label}")
         self._tunnels.add(tunnel)
         if not self._is_ticking:
@@ -88,8 +102,8 @@ class TunnelMiddleware:
         """Show idle tunnels that this server lives, and all tunnels that it is stopping."""
         while self._tunnels:
             await asyncio.sleep(wire.STATE_INTERVAL_S / 2)
-            state = self._get_state()
             for tunnel in self._tunnels:
+                state = tunnel.get_state()
                 if (tunnel.is_idle or state is not ServerState.READY) and not tunnel.is_sending_state:
                     tunnel.is_sending_state = True
                     self._tasks.spawn(tunnel.send_state(state))  # it blocks while that client does not read
@@ -101,7 +115,7 @@ class _Tunnel:
     """An ASGI `send` that turns a response into frames."""
 
     def __init__(self, send: Send, get_state: Callable[[], ServerState]) -> None:
-        self._send, self._get_state = send, get_state
+        self._send, self.get_state = send, get_state
         self._head = b""  # it goes out with the next frame
         self.journal: Journal | None = None
         self.is_idle = self.is_sending_state = self.is_ended = False
@@ -116,7 +130,7 @@ class _Tunnel:
             return self.end(Frame.FAILED, journal.failure)
         is_refused = journal.is_interrupted or message.get("status") == HTTPStatus.SERVICE_UNAVAILABLE
         # A ready server refuses a request for its own sake: its queue is full, or the request has crashed ranks.
-        if is_refused and (state := self._get_state()) is not ServerState.READY:
+        if is_refused and (state := self.get_state()) is not ServerState.READY:
             return self.end(Frame.RETRY, f"it is {state.label}")
         if message["type"] == "http.response.start":
             headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message["headers"]]

@@ -69,7 +69,7 @@ def start_sandboxes(
 ) -> SandboxPool:
     """Call this before any thread starts. The sandboxes close the `inherited` sockets."""
     defer_structural_tag_validation()
-    if settings.gateway_key is not None:
+    if settings.serves_gateways:
         install_stable_ids()
     restrict_media_urls(deployment.config.model_config.allowed_media_domains or ())
     multimodal.ignore_media_uuids()

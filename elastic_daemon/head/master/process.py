@@ -132,8 +132,7 @@ class Master:
         self._supervisor = Child(self._spawn_supervisor, SUPERVISOR_POLICY)
         self._auxiliaries: dict[str, Child[Any]] = {}
         if node_listener is not None:
-            public_address = listeners[0].getsockname()[:2]
-            self._auxiliaries["hub"] = make_hub_child(node_listener, public_address, lambda: runtime.stable_path)
+            self._auxiliaries["hub"] = make_hub_child(node_listener, lambda: runtime.stable_path)
         if agent_pool is not None:
             self._auxiliaries["agent_pool"] = agent_pool
         self._link: socket.socket | None = None

@@ -139,12 +139,16 @@ class AgentLinks:
                 self.send(node.name, state)
 
     async def send_heartbeats(
-        self, get_unready_reason: Callable[[str], str | None], are_moves_pending: Callable[[], bool]
+        self,
+        get_unready_reason: Callable[[str], str | None],
+        are_moves_pending: Callable[[], bool],
+        get_client_policy: Callable[[], m.ClientPolicy],
     ) -> None:
         while True:
             for node in self._roster.workers:
                 reason = get_unready_reason(node.name) if node.has_joined else "joining the head node"
-                self.send(node.name, m.HeadHeartbeat(reason, are_moves_pending()))
+                policy = get_client_policy() if node.has_joined else None
+                self.send(node.name, m.HeadHeartbeat(reason, are_moves_pending(), policy))
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
     def announce_shutdown(self, within_s: float) -> None:

@@ -51,6 +51,7 @@ class FrontendProcess:
             settings=get_settings(),
             tls=tls,
             relay_socket=self.runtime.relay_socket,
+            nodes_socket=self.runtime.nodes_socket,
             **self.runtime.zmq_addresses,
         )
         try:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
+import ssl
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -22,10 +23,11 @@ from elastic_daemon.controller.nodes.head_failover import Adoption, HeadInfo, Re
 from elastic_daemon.controller.nodes.roster import Roster
 from elastic_daemon.head.supervisor.agent_links import AgentLinks
 from elastic_daemon.head.supervisor.control_loop import ControlLoop
+from elastic_daemon.head.supervisor.frontend_link import FrontendLink
 from elastic_daemon.head.supervisor.start_policy import make_configure_request
 from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.wire.agent_messages import JoinConfig
+from elastic_daemon.wire.agent_messages import ClientPolicy, JoinConfig
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.rank_messages import Rendezvous
 from elastic_daemon.wire.zygote_messages import Configure, ModelInfo
@@ -52,12 +54,12 @@ class Head:
         loop: ControlLoop,
         roster: Roster,
         agents: AgentLinks,
-        are_moves_pending: Callable[[], bool],
+        frontend: FrontendLink,
         events: EventLog,
         listeners: Sequence[socket.socket],
     ) -> None:
         self._settings, self._loop, self._roster, self._agents, self._events = settings, loop, roster, agents, events
-        self._are_moves_pending, self._listeners = are_moves_pending, listeners
+        self._frontend, self._listeners = frontend, listeners
         self.saved_state: HeadSnapshot | None = None  # set once this head leads
         self.elected_at: float | None = None
         self._election: LeaderElection | None = None
@@ -73,7 +75,11 @@ class Head:
         elif settings.leader_lease is not None:
             for listener in self._listeners:
                 self._jobs.spawn(refuse_clients(ListenBacklog(listener), self._get_refusal_cutoff))
-        self._jobs.spawn(self._agents.send_heartbeats(self._get_node_unready_reason, self._are_moves_pending))
+        self._jobs.spawn(
+            self._agents.send_heartbeats(
+                self._get_node_unready_reason, self._frontend.are_moves_pending, self._get_client_policy
+            )
+        )
         if settings.health_port is not None:
             health = HealthServer(settings.health_port, lambda: self._unready_reason, self._get_serving_leader)
             self._jobs.spawn(health.serve())
@@ -92,6 +98,11 @@ class Head:
             return None
         is_serving = self._agents.is_serving(controller.status, controller.can_serve_without)
         return self._election.leader if is_serving else None
+
+    def _get_client_policy(self) -> ClientPolicy:
+        current, tls = self._frontend.settings, self._settings.tls
+        requires_client_certs = tls is not None and tls.cert_reqs == ssl.CERT_REQUIRED
+        return ClientPolicy(current.loopback, tls is not None, requires_client_certs, current.max_body_bytes)
 
     def _get_node_unready_reason(self, node: str) -> str | None:
         controller = self._loop.controller

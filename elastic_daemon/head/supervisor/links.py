@@ -100,7 +100,7 @@ def build_links(
     node = Node(make_node_config(settings), owner, events, runtime, resources.fence, resources.zygote, saved_node)
     nodes.add(HEAD_NODE, NodeLink(node.handle))
     agents = AgentLinks(roster, nodes, reports, events, settings.runtime_dir, loop.finish)
-    head = Head(settings, loop, roster, agents, frontend.are_moves_pending, events, resources.listeners)
+    head = Head(settings, loop, roster, agents, frontend, events, resources.listeners)
 
     def on_frontend_gone() -> None:
         frontend.on_exit()

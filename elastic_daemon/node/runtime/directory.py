@@ -31,6 +31,9 @@ MAX_SOCKET_PATH_BYTES = 107
 
 FENCE_FILE: Final = "scratch/fence"
 
+NODES_SOCKET: Final = "nodes.sock"
+"""Where the hub passes the connections of worker nodes' gateways to the front end."""
+
 STORE_FILE: Final = "store"
 """The file in `scratch` with the loopback address and port of the supervisor's rendezvous store."""
 
@@ -71,6 +74,10 @@ class RuntimePaths:
     @property
     def relay_socket(self) -> str:
         return str(self.stable_path / "relay.sock")
+
+    @property
+    def nodes_socket(self) -> str:
+        return str(self.stable_path / NODES_SOCKET)
 
     @property
     def scratch(self) -> Path:

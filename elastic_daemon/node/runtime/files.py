@@ -23,7 +23,7 @@ from elastic_daemon.errors import StartError
 
 LOCK_FILE: Final = "daemon.lock"
 
-SOCKET_NAMES: Final = ("control.sock", "http.sock", "input.sock", "output.sock", "relay.sock")
+SOCKET_NAMES: Final = ("control.sock", "http.sock", "input.sock", "nodes.sock", "output.sock", "relay.sock")
 
 FALLBACK_HOME: Final = "elastic-daemon-home"
 """A home in `scratch` for users without a writable one. It is removed recursively, hence the distinctive name."""

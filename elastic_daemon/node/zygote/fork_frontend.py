@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def fork_frontend(server: ForkServer, model: ConfiguredModel, request: ForkFrontend) -> Forked:
-    if request.settings.gateway_key is not None:
+    if request.settings.serves_gateways:
         request = replace(request, weights_id=model.weights_id)
     if (count := model.deployment.api_server_count) > 1:
         return _fork_api_servers(server, model, request, count)

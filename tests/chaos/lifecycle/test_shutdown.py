@@ -135,7 +135,7 @@ def test_requests_complete_when_every_process_on_every_node_gets_sigterm(tmp_pat
         head = f"127.0.0.1:{free.getsockname()[1]}"
     arguments = ("--data-parallel-size", "2", "--tensor-parallel-size", "2", "--api-server-count", "2")
     arguments += ("--hosts-listen", head, "--hosts-key", str(key), "--local-ranks", "1", "--shutdown-timeout", "120")
-    arguments += ("--host", "0.0.0.0")  # a worker node does not proxy clients to a port on loopback
+    arguments += ("--host", "0.0.0.0")  # a worker node serves no clients of a head on loopback
     worker_port = find_free_ports(1)
     agent = Agent(socket_dir, key, "b", head, None, "agent", head, "--name", "b", "--ports", str(worker_port))
     try:

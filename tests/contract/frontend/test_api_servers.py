@@ -26,7 +26,6 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from bench.gpu.formats.generate import tokens_with_logprobs
 from elastic_daemon.api.listeners import bind_listener
-from elastic_daemon.cluster.relay import wait_readable
 from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher, ApiServerSockets, create_socket_pairs
 from elastic_daemon.frontend.api_servers.messages import (
     TO_API_SERVER,
@@ -60,6 +59,7 @@ from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.exposition import SampleNameCache, format_families, parse_families
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
+from elastic_daemon.wire.sockets import wait_readable
 from tests.contract.frontend.engine_client_harness import make_ready_response
 from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, input_address, output_address, request
 
@@ -413,7 +413,7 @@ async def test_connections_wait_while_all_servers_are_full(harness, monkeypatch,
     for handle in handles:
         handle.sockets.connections.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # fits only a few
     pass_connection = handles[1].pass_connection
-    monkeypatch.setattr(handles[1], "pass_connection", lambda connection: pass_connection(connection) or rejected.set())
+    monkeypatch.setattr(handles[1], "pass_connection", lambda *arguments: pass_connection(*arguments) or rejected.set())
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(socket.create_connection(("127.0.0.1", harness.port))) for _ in range(60)]
         async with asyncio.timeout(TIMEOUT_S):

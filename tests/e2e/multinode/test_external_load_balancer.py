@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import signal
+import ssl
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,10 +14,12 @@ import httpx
 import pytest
 
 from bench.lib.ports import find_free_ports
-from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, assert_same, expected_streams, run_streams
+from elastic_daemon.wire.agent_messages import GATEWAY_SERVER_NAME
+from elastic_daemon.wire.tls import load_client_context
+from tests.e2e.cluster import PROMPTS, Cluster, assert_same, expected_streams, run_streams
 from tests.e2e.metrics import serving_rank
 from tests.support import fork_server
-from tests.support.certificates import make_hosts_key
+from tests.support.certificates import make_hosts_key, write_self_signed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
@@ -67,15 +70,11 @@ def test_external_lb_with_one_server_per_rank(tmp_path: Path, socket_dir: Path) 
             assert_correct_output_at(cluster, port, lambda: cluster.kill(2))
             cluster.wait_for(lambda: len(cluster.active()) == 3, 60)
 
-            # Rank traffic of a worker node must not depend on the process that proxies its clients.
-            proxies = cluster.find_processes("client proxy")
-            assert proxies
-            for pid in proxies:
-                os.kill(pid, signal.SIGSTOP)
-            assert_correct_output(cluster)
-            for pid in proxies:
-                os.kill(pid, signal.SIGCONT)
-            assert not cluster.events("host_lost")
+            # The worker's gateway holds the clients' sockets, so their streams outlive the front end.
+            [frontend] = cluster.find_processes("front end")
+            assert_correct_output_at(cluster, port, lambda: os.kill(frontend, signal.SIGKILL))
+            cluster.wait_until_ok()
+            assert "vllm:num_requests_running" in httpx.get(f"http://127.0.0.1:{port}/metrics").text
 
             # When the node shuts down, its port closes and its running requests complete.
             def stop() -> None:
@@ -105,3 +104,28 @@ def test_external_lb_with_one_port_per_rank_and_a_probe_port(socket_dir: Path) -
             assert status(port + 1, "/livez") == 200
         cluster.wait_until_ok()
         assert_correct_output_at(cluster, port + 1, lambda: cluster.kill(0))
+
+
+def test_worker_ports_have_the_heads_tls_and_keys(tmp_path: Path, socket_dir: Path) -> None:
+    key, (certificate, private) = make_hosts_key(tmp_path / "hosts.pem"), write_self_signed(tmp_path)
+    hub_port, port = find_free_ports(1), find_free_ports(1)
+    head, tls = f"127.0.0.1:{hub_port}", ("--ssl-certfile", str(certificate), "--ssl-keyfile", str(private))
+    line = ("agent", head, "--hosts-key", str(key), "--device", "cpu", "--runtime-dir", str(socket_dir / "b"))
+    with (log := tmp_path / "agent.log").open("w") as output:
+        line += ("--ports", str(port), *tls)
+        agent = fork_server.start("elastic_daemon.cli", *line, output=output.fileno(), env=dict(os.environ))
+    line = ("--data-parallel-size", "2", "--local-ranks", "1", "--hosts-listen", head, "--hosts-key", str(key))
+    try:
+        with Cluster(socket_dir / "a", *line, *tls, "--host", "0.0.0.0", "--api-key", "secret") as cluster:
+            cluster.wait_for(lambda: "clients_admitted" in log.read_text())
+            trusted, body = ssl.create_default_context(cafile=certificate), {"prompt": "1+1=", "max_tokens": 2}
+            with httpx.Client(base_url=f"https://localhost:{port}", verify=trusted, timeout=60) as client:
+                assert client.post("/v1/completions", json=body).status_code == 401
+                assert client.post("/v1/completions", json=body, headers={"x-api-key": "secret"}).status_code == 200
+            as_gateway = {"sni_hostname": GATEWAY_SERVER_NAME}
+            with httpx.Client(verify=load_client_context(key)) as node:
+                assert node.get(f"https://{head}/readyz", extensions=as_gateway).status_code == 200
+            with httpx.Client(verify=False) as stranger, pytest.raises(httpx.TransportError):
+                stranger.get(f"https://{head}/readyz", extensions=as_gateway)
+    finally:
+        agent.kill()

@@ -18,6 +18,8 @@ from elastic_daemon.settings import environment
 from elastic_daemon.settings.schema import FOREVER_S, Device
 from elastic_daemon.wire.agent_messages import (
     AgentLeaving,
+    ClientPolicy,
+    HeadHeartbeat,
     JoinAccepted,
     JoinConfig,
     LeaveRejected,
@@ -128,6 +130,7 @@ def agent_loop(clean_environment):
         ("--hosts-key=$HOME/k.pem", "--hosts-key"),
         ("--drain-timeout=-1", "--drain-timeout"),
         ("--head-timeout=nan", "--head-timeout"),
+        ("--ssl-keyfile=k.pem", "--ssl-certfile"),
         ("--health-port=0", "--health-port"),
         ("--ports=8312,8312", "8312, 8312"),
     ],
@@ -161,7 +164,7 @@ def test_flags_are_parsed_as_by_serve_and_daemon_variables_are_ignored(agent_loo
 
 def test_infinite_timeout_becomes_finite(agent_loop, tmp_path):
     run(tmp_path, "--ports=8312", "--shutdown-timeout=inf")
-    assert agent_command.ClientPorts.call_args.args[-1] == FOREVER_S
+    assert agent_command.ClientPorts.call_args.args[0].drain_timeout_s == FOREVER_S
 
 
 def test_watchdog_flags_are_passed_on(agent_loop, tmp_path):
@@ -169,33 +172,36 @@ def test_watchdog_flags_are_passed_on(agent_loop, tmp_path):
     assert agent_loop.call_args.args[0].for_node(tmp_path).watchdog_options[-2:] == ("--mode", "observe")
 
 
-async def test_clients_are_refused_while_the_head_node_is_unresponsive(monkeypatch, tmp_path):
+POLICY = ClientPolicy(is_loopback=False, requires_tls=False, requires_client_certs=False, max_body_bytes=1 << 20)
+
+
+def accepts_clients(node):
+    node._poll_client_ports()
+    return node._clients.poll.call_args.args == (POLICY,)
+
+
+async def test_clients_are_refused_until_joined_and_while_the_head_node_is_unresponsive(monkeypatch, tmp_path):
     node = on_eight_gpus(None, monkeypatch, tmp_path)
-    node._joined, node._clients = True, Mock(open=AsyncMock())
-    counts = []
-    for node._proxy.unacked_s in (agent.REFUSE_CLIENTS_AFTER_S, agent.REFUSE_CLIENTS_AFTER_S + 0.1, 0.0, 0.0):
-        node._check_link()
-        await node._tasks.drain(30.0)
-        counts.append((node._clients.stop_listening.call_count, node._clients.open.await_count))
-    assert counts == [(0, 0), (1, 0), (1, 1), (1, 1)]
+    node._clients, node._proxy.unacked_s = Mock(), 0.0
+    await node._on_message(HeadHeartbeat("joining"))
+    accepted = [accepts_clients(node)]
+    await node._on_message(HeadHeartbeat(None, client_policy=POLICY))
+    for node._proxy.unacked_s in (agent.REFUSE_CLIENTS_AFTER_S, agent.REFUSE_CLIENTS_AFTER_S + 0.1, 0.0):
+        accepted.append(accepts_clients(node))
+    await node._on_message(HeadHeartbeat("joining"))  # the next supervisor
+    assert [*accepted, accepts_clients(node)] == [False, True, False, True, True]
 
 
-@pytest.mark.parametrize("daemon_first", [True, False])
-async def test_stopping_agent_accepts_clients_only_while_the_daemon_drains(monkeypatch, tmp_path, daemon_first):
-    node, accepting = on_eight_gpus(None, monkeypatch, tmp_path), [True]
+async def test_stopping_agent_accepts_clients_only_while_the_daemon_drains(monkeypatch, tmp_path):
+    node = on_eight_gpus(None, monkeypatch, tmp_path)
     node._joined, node._daemon_id, node._stop_after_drain = True, "daemon", AsyncMock()
-    node._clients = Mock(
-        open=AsyncMock(side_effect=lambda: accepting.append(True)),
-        stop_listening=lambda: accepting.append(False),
-        drain_timeout_s=0.0,
-    )
-    if daemon_first:
-        await node._on_message(ShutdownStarted(3600.0))
+    node._clients, node._proxy.unacked_s = Mock(drain_timeout_s=0.0), 0.0
+    await node._on_message(HeadHeartbeat(None, client_policy=POLICY))
     node.stop()
-    if not daemon_first:
-        await node._on_message(ShutdownStarted(3600.0))
+    assert not accepts_clients(node)
+    await node._on_message(ShutdownStarted(3600.0))
+    assert accepts_clients(node)
     await node._tasks.drain(30.0)
-    assert accepting == ([True] if daemon_first else [True, False, True])
 
 
 async def test_verdicts_are_resent_after_each_supervisors_first_fence(monkeypatch, tmp_path):
@@ -214,7 +220,6 @@ def with_a_rank(monkeypatch, tmp_path, silent_s=0.0, **config):
     node._config, node._joined, node._daemon_id = replace(node._config, **config), True, "daemon"
     node._node.ranks, node._head, node.report = Mock(pids={(2, 7): (98,)}), Mock(silent_s=silent_s), Mock()
     node._proxy, node._clients = Mock(last_error=None, pop_cut_off=lambda before: []), AsyncMock(drain_timeout_s=0.0)
-    node._clients.stop_listening = Mock()
     return node
 
 

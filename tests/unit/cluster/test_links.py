@@ -1,4 +1,4 @@
-"""Connections between nodes: authentication, relaying, client ports, and telling a broken link from a clean end."""
+"""Connections between nodes: authentication, relaying, and telling a broken link from a clean end."""
 
 from __future__ import annotations
 
@@ -11,29 +11,25 @@ import socket
 import ssl
 import struct
 import subprocess
-import time
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
-import structlog
 
-from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cli.commands import agent
-from elastic_daemon.cluster import client_proxy
-from elastic_daemon.cluster.client_proxy import ClientPorts
 from elastic_daemon.cluster.head_monitor import HeadMonitor
-from elastic_daemon.cluster.hub import Hub, local_client_address, read_head_file, write_head_file
+from elastic_daemon.cluster.hub import Hub, read_head_file, write_head_file
 from elastic_daemon.cluster.rank_proxy import HANDSHAKE_TIMEOUT_MESSAGE, HeadAddress, RankProxy, connect_to_head
-from elastic_daemon.cluster.relay import IDLE_AFTER_S, StreamPair, enable_keepalive
+from elastic_daemon.cluster.relay import StreamPair, enable_keepalive
 from elastic_daemon.controller.nodes.head_failover import HeadInfo
 from elastic_daemon.controller.nodes.timeouts import ESSENTIAL_NODE_TIMEOUT_S
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.frontend.node_connections import receive_node_connections
 from elastic_daemon.node.network import find_interface, get_source_address
-from elastic_daemon.node.runtime.directory import RuntimeDir
+from elastic_daemon.node.runtime.directory import NODES_SOCKET, RuntimeDir
+from elastic_daemon.wire.agent_messages import GATEWAY_SERVER_NAME
 from elastic_daemon.wire.tls import KEYGEN_COMMAND, load_client_context, load_server_context
 from tests.support import tools
 from tests.support.certificates import make_hosts_key
@@ -59,26 +55,21 @@ class Cluster:
         self.worker_dir.initialize()
         self.key, self.foreign = key, foreign or key
         self.writers: list[asyncio.StreamWriter] = []
-        self.public = "0.0.0.0", 0
 
     async def __aenter__(self) -> Cluster:
         (self.head_dir / "scratch").mkdir(parents=True)
         self.echo = await asyncio.start_unix_server(self._echo, str(self.head_dir / "input.sock"))
         store = await asyncio.start_server(self._echo, "127.0.0.1", 0)
-        client_socket = await asyncio.start_server(self._echo, self.public[0], 0)
-        self.public = client_socket.sockets[0].getsockname()
         self.store = store.sockets[0].getsockname()
         write_head_file(self.head_dir / "scratch", ("of.the.last.supervisor", 65535), HEAD)
         write_head_file(self.head_dir / "scratch", self.store, HEAD)
         listener = socket.create_server(("127.0.0.1", 0))
         port = listener.getsockname()[1]
-        self.hub = asyncio.create_task(Hub(self.head_dir, load_server_context(self.key), self.public).serve(listener))
+        self.hub = asyncio.create_task(Hub(self.head_dir, load_server_context(self.key)).serve(listener))
         self.proxy = RankProxy(HeadAddress("127.0.0.1", port), load_client_context(self.foreign))
         self.proxy.follow(HEAD.id, "127.0.0.1")
         self.proxy.admit_ranks(HEAD.id)
-        self.connect_clients = partial(
-            connect_to_head, HeadAddress("127.0.0.1", port), load_client_context(self.foreign), "clients"
-        )
+        self.address = "127.0.0.1", port
         await self.proxy.open(self.worker_dir)
         return self
 
@@ -257,123 +248,24 @@ async def test_foreign_key_is_rejected(tmp_path: Path, socket_dir: Path, key: Pa
         writer.close()
 
 
-@pytest.fixture
-def client_socket() -> Iterator[socket.socket]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with bind_listener("127.0.0.1", port, listen=False) as bound:
-        yield bound
-
-
-async def test_client_ports_relay_while_open_and_drain_on_close(
-    socket_dir: Path, key: Path, client_socket: socket.socket
-) -> None:
-    async def request() -> StreamPair:
-        client = StreamPair(*await asyncio.open_connection(*client_socket.getsockname()))
-        client.writer.write(b"?")
-        assert await client.reader.readexactly(1) == b"?"
-        return client
+async def test_hub_passes_a_gateways_socket_to_the_front_end(socket_dir: Path, key: Path) -> None:
+    async def serve(connection: socket.socket) -> None:
+        await cluster._echo(*await StreamPair.from_accepted(connection, load_server_context(key)))
 
     async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
-        ports = ClientPorts((client_socket,), cluster.connect_clients, 60)
-        for _ in range(2):
-            with pytest.raises(ConnectionRefusedError):
-                await request()
-            await asyncio.gather(ports.open(), ports.open())
-            client = await request()
-            ports.stop_listening()
-        with pytest.raises(ConnectionRefusedError):
-            await request()
-        client.writer.write(b"!")
-        assert await client.reader.readexactly(1) == b"!", "existing connections continue"
-        began = time.monotonic()
-        await ports.close()
-        assert IDLE_AFTER_S / 2 < time.monotonic() - began < 30, "an idle connection is not waited for"
-        assert await client.reader.read() == b""
-        client.close()
-
-
-async def test_remote_clients_are_not_relayed_to_a_loopback_port(
-    socket_dir: Path, key: Path, client_socket: socket.socket
-) -> None:
-    assert local_client_address(("10.0.0.1", 80)) == ("10.0.0.1", 80)
-    assert local_client_address(("::", 80)) == ("::1", 80)
-    cluster = Cluster(socket_dir / "a", socket_dir / "b", key)
-    cluster.public = "127.0.0.1", 0
-    async with cluster:
-        ports = ClientPorts((client_socket,), cluster.connect_clients)
-        with structlog.testing.capture_logs() as logs:
-            opening = asyncio.create_task(ports.open())
-            async with asyncio.timeout(30):
-                while not logs:
-                    await asyncio.sleep(0.01)
-        assert [entry["event"] for entry in logs] == ["clients_refused"]
-        with pytest.raises(ConnectionRefusedError):
-            await asyncio.open_connection(*client_socket.getsockname())
-        assert not cluster.writers
-        await ports.close()
-        await opening
-
-
-async def test_ports_open_once_the_head_node_is_reachable(
-    socket_dir: Path, key: Path, client_socket: socket.socket, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(client_proxy, "RETRY_BACKOFF_S", (0.001, 0.01))
-    errors = [ConnectionRefusedError("no answer")] * 3
-
-    async def flaky_connect() -> StreamPair:
-        if errors:
-            raise errors.pop()
-        return await cluster.connect_clients()
-
-    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
-        ports = ClientPorts((client_socket,), flaky_connect)
-        with structlog.testing.capture_logs() as logs:
-            await ports.open()
-        ports.cancel_open()
-        socket.create_connection(client_socket.getsockname()).close()
-        assert [entry["event"] for entry in logs] == ["clients_refused", "clients_admitted"]
-        await ports.close()
-
-
-async def test_port_taken_by_another_server_is_retried(
-    client_socket: socket.socket, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An error would make the agent and its ranks exit."""
-    monkeypatch.setattr(client_proxy, "RETRY_BACKOFF_S", (0.001, 0.01))
-    ports = ClientPorts((client_socket,), AsyncMock(return_value=Mock()))
-    await ports.open()
-    ports.stop_listening()
-    with structlog.testing.capture_logs() as logs:
-        async with asyncio.timeout(30):
-            with socket.create_server(client_socket.getsockname()):
-                opening = asyncio.create_task(ports.open())
-                while not logs and not opening.done():
-                    await asyncio.sleep(0.01)
-            await opening
-    socket.create_connection(client_socket.getsockname()).close()
-    assert [entry["event"] for entry in logs] == ["clients_refused", "clients_admitted"]
-    assert "in use" in logs[0]["reason"]
-    await ports.close()
-
-
-@pytest.mark.parametrize("cancel", [ClientPorts.cancel_open, ClientPorts.stop_listening])
-async def test_opening_can_be_cancelled_and_repeated(client_socket: socket.socket, cancel) -> None:
-    tried = asyncio.Event()
-
-    async def failing_connect() -> StreamPair:
-        tried.set()
-        raise ConnectionRefusedError("no answer")
-
-    ports = ClientPorts((client_socket,), failing_connect)
-    async with asyncio.timeout(30):
-        for _ in range(2):  # the node rejoins
-            tried.clear()
-            opening = asyncio.create_task(ports.open())
-            await tried.wait()
-            cancel(ports)
-            await opening
-    await ports.close()
+        connect = partial(
+            asyncio.open_connection, *cluster.address, ssl=load_client_context(key), server_hostname=GATEWAY_SERVER_NAME
+        )
+        with pytest.raises(ConnectionError):  # there is no front end
+            await connect()
+        frontend = asyncio.create_task(receive_node_connections(str(cluster.head_dir / NODES_SOCKET), serve))
+        await asyncio.sleep(0)
+        reader, writer = await connect()
+        cluster.hub.cancel()
+        writer.write(b"?")
+        assert await reader.readexactly(1) == b"?", "the hub is no longer involved"
+        writer.close()
+        frontend.cancel()
 
 
 def test_unusable_key_is_refused_with_a_fix(tmp_path: Path) -> None:

@@ -160,6 +160,18 @@ async def test_tls_on_both_sides(tmp_path):
             await asyncio.to_thread(doubting.wait_for, lambda: "CERTIFICATE_VERIFY_FAILED" in doubting.log)
 
 
+async def test_a_renewed_certificate_takes_effect(tmp_path):
+    def is_served(certificate):
+        return ssl.get_server_certificate(("127.0.0.1", client.base_url.port)) == certificate.read_text()
+
+    certificate, key = write_self_signed(tmp_path)
+    flags = "--ssl-certfile", str(certificate), "--ssl-keyfile", str(key)
+    async with serving(tmp_path, [ScriptedDaemon()], *flags) as (gateway, client):
+        assert is_served(certificate)
+        write_self_signed(tmp_path)
+        await asyncio.to_thread(gateway.wait_for, lambda: is_served(certificate))
+
+
 async def test_another_key_is_named_as_the_cause(tmp_path):
     async with ScriptedDaemon() as daemon:
         with Gateway(tmp_path, daemon.url, key="another-secret-for-the-gateway-tests") as gateway:

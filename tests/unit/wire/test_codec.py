@@ -140,7 +140,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         n.PrefetchCheckpoint(),
         a.ShutdownStarted(4.5),
         a.Shutdown(keep_ranks=True),
-        a.HeadHeartbeat("rank 2 is not active"),
+        a.HeadHeartbeat("rank 2 is not active", client_policy=a.ClientPolicy(False, True, False, 1 << 20)),
         a.LeaveRejected("too few ranks would remain"),
         n.KnownCopies(needed=((0, 3),)),
         ReplicatedState("config", "head", 1, 2, SNAPSHOT, {"GPU-1@b": "it failed to start"}),
