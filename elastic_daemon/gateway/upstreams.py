@@ -73,10 +73,10 @@ class Upstream:
             await self._close_unused_sessions()
 
     async def _close_unused_sessions(self) -> None:
-        for session in [
-            session for session, users in self._users.items() if not users and session is not self._session
-        ]:
+        unused = [session for session, users in self._users.items() if not users and session is not self._session]
+        for session in unused:  # before any await, during which other requests end too
             del self._users[session]
+        for session in unused:
             await session.close()
 
     def on_request_failed(self) -> None:
