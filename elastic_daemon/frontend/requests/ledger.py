@@ -26,6 +26,9 @@ from elastic_daemon.frontend.requests.rank_queues import RankQueues
 from elastic_daemon.frontend.requests.routing import RankLoads
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 
+EARLIER_FRONTEND = -1
+"""Stands for an incarnation in the `moved_from` of a request that a gateway has resumed."""
+
 
 @dataclass(frozen=True)
 class MigrationSummary:
@@ -117,6 +120,8 @@ class Ledger(Generic[R]):
         )
         entry.output_token_ids.extend(output_token_ids)
         entry.num_resumed_tokens = len(output_token_ids)
+        if output_token_ids:
+            entry.moved_from = EARLIER_FRONTEND
         if prefix is not None:
             prefix.output = entry.output_token_ids
         self.queues.mark_scheduled(owner)

@@ -60,6 +60,7 @@ from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.vllm_compat.requests.grammar_backends import get_grammar_backends
 from elastic_daemon.vllm_compat.requests.resume_request import (
+    get_rank_hint,
     get_resume_tokens,
     has_output,
     restore_output_tokens,
@@ -83,7 +84,8 @@ def _needs_long_prefill(request: Request) -> bool:
 def _get_migration_stats(request: Request) -> PrefillStats | None:
     """Return the statistics that a migrated request's first output carries. vLLM fills them only for new requests."""
     stats: PrefillStats | None = request.prefill_stats
-    return stats if stats is not None and is_retry_attempt(request.request_id) else None
+    is_migrated = is_retry_attempt(request.request_id) or get_rank_hint(request.sampling_params) is not None
+    return stats if is_migrated else None
 
 
 class _TimedStep(NamedTuple):

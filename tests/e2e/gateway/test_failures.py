@@ -4,15 +4,21 @@ import asyncio
 import contextlib
 import os
 import signal
+from functools import partial
 
 import pytest
 
 from bench.lib.ports import find_free_ports
+from bench.lib.request_kinds import LONG_PROMPT
+from tests.e2e.cluster import run_streams
 from tests.e2e.gateway.conftest import start_daemon
 from tests.e2e.gateway.sdk_load import KINDS, assert_same_responses, send_all
+from tests.e2e.metrics import metric_total
 from tests.e2e.service_manager import wait_until
 from tests.support import proc
 from tests.support.gateway import Gateway
+
+MAX_BLOCK_TOKENS = 128
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -44,6 +50,20 @@ def test_the_front_end_of_the_only_daemon_is_killed(daemon, expected, tmp_path):
     pids = daemon.reset().find_processes("front end")
     with Gateway(tmp_path, daemon.url, "--workers", "2") as gateway:
         assert_nothing_is_lost(gateway.wait_until_ready(), expected, lambda: signal_all(pids, signal.SIGKILL), "broken")
+
+
+def test_long_contexts_return_to_the_ranks_that_have_their_blocks(daemon, tmp_path):
+    def count_computed():
+        return metric_total(daemon.url, "elastic_moved_tokens_total")
+
+    pids, salts = daemon.reset().find_processes("front end"), [{"cache_salt": str(number)} for number in range(4)]
+    before = count_computed()
+    with Gateway(tmp_path, daemon.url) as gateway:
+        kill = partial(signal_all, pids, signal.SIGKILL)
+        streams = run_streams(gateway.wait_until_ready(), [LONG_PROMPT] * len(salts), 400, kill, 400, salts)
+        assert {stream.usage for stream in streams} == {400} and gateway.count("requests_moved_total") == len(salts)
+    daemon.wait_for(lambda: daemon.health()["in_flight"] == 0)  # the same report has the token counts
+    assert 0 < count_computed() - before <= len(salts) * MAX_BLOCK_TOKENS, "each has about 900 tokens"
 
 
 def test_the_master_is_killed_and_the_daemon_restarted(expected, tmp_path, socket_dir):
