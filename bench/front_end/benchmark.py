@@ -11,11 +11,12 @@ import asyncio
 import base64
 import contextlib
 import os
+import secrets
 import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
 
@@ -25,6 +26,7 @@ from rich.table import Table
 from bench.front_end import fake_engine
 from bench.lib import child_process
 from bench.lib.cli import add_count, add_float, add_serve_args, log_progress, make_base_parser, positive_int
+from bench.lib.gateway import GatewayProcess, write_key
 from bench.lib.ports import find_free_ports
 from bench.lib.process_stats import cpu_times_by_title
 from bench.lib.report import Report, Threshold, at_most, make_table, run_benchmark
@@ -53,8 +55,11 @@ from watchdog.system.linux import die_with_parent
 START_TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 0.1
 SCRAPES = 10
+MAX_GATEWAY_US_PER_TOKEN = 30.0
 INCARNATION = 1
 """The incarnation of the daemon's first engine. Stock vLLM counts from 0."""
+
+Starter = Callable[[Path, argparse.Namespace], contextlib.AbstractAsyncContextManager[RunningServer]]
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -68,6 +73,7 @@ def make_parser() -> argparse.ArgumentParser:
     add_serve_args(parser, "vLLM flags for both servers")
     add_count(parser, "--api-servers", 1, "API servers of the daemon")
     add_count(parser, "--ranks", 1, "fake engines; with more than one, stock vLLM is omitted")
+    parser.add_argument("--gateway", action="store_true", help="measure a gateway with its own front end, not stock")
     add_float(parser, "--seconds", 6.0, "duration of each measurement")
     add_count(parser, "--rounds", 5, "repetitions")
     parser.add_argument("--logs", type=Path, metavar="DIR", help="directory for stock vLLM's log")
@@ -122,6 +128,8 @@ class FrontendReport(Report):
             stock, ours = self._values("stock", tokens), self._values("ours", tokens)
             if stock and ours:
                 targets.append(at_most(f"completions of {tokens}: CPU time / stock", 1.0, median(ours) / median(stock)))
+        if (costs := self.token_and_request_cost("gateway")) is not None:
+            targets.append(at_most("the gateway's CPU time per token, µs", MAX_GATEWAY_US_PER_TOKEN, costs[0]))
         return targets
 
     def tables(self) -> list[Table | str]:
@@ -186,7 +194,19 @@ async def start_stock_frontend(directory: Path, args: argparse.Namespace) -> Asy
 
 
 @contextlib.asynccontextmanager
-async def start_daemon_frontend(directory: Path, args: argparse.Namespace) -> AsyncIterator[RunningServer]:
+async def start_gateway(directory: Path, args: argparse.Namespace) -> AsyncIterator[RunningServer]:
+    """Only the gateway's processes are measured."""
+    key = secrets.token_hex()
+    async with start_daemon_frontend(directory, args, key) as frontend:
+        with GatewayProcess(write_key(directory / "gateway.key", key), frontend.url) as gateway:
+            await asyncio.to_thread(gateway.wait_until_ready)
+            yield replace(frontend, url=gateway.url, pid=gateway.process.pid)
+
+
+@contextlib.asynccontextmanager
+async def start_daemon_frontend(
+    directory: Path, args: argparse.Namespace, gateway_key: str | None = None
+) -> AsyncIterator[RunningServer]:
     """Fork the front end from a real zygote, and act as its supervisor. It logs to our stderr."""
     served_name = ServerConfig("cpu", args.model).served_name
     name_flags = ("--served-model-name", served_name) if args.model is not None else ()
@@ -226,7 +246,7 @@ async def start_daemon_frontend(directory: Path, args: argparse.Namespace) -> As
                     control_socket=str(control),
                     http_socket=str(routes),
                     listen_fds=(listener.fileno(),),
-                    settings=make_frontend_settings(settings),
+                    settings=replace(make_frontend_settings(settings), gateway_key=gateway_key),
                     tls=None,
                     input_address=input_address,
                     output_address=output_address,
@@ -257,7 +277,9 @@ async def _wait_until_ready(server: RunningServer, log: Path | None, has_exited:
 
 async def measure(report: FrontendReport, args: argparse.Namespace) -> None:
     load, vocab_size = LoadLevel(args.prompt, args.clients), read_vocab_size(args.model)
-    starters = {"stock": start_stock_frontend} if args.ranks == 1 else {}
+    starters: dict[str, Starter] = {"stock": start_stock_frontend} if args.ranks == 1 else {}
+    if args.gateway:
+        starters = {"gateway": start_gateway}
     async with contextlib.AsyncExitStack() as stack:
         servers = {}
         for side, start in (starters | {"ours": start_daemon_frontend}).items():
