@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
-import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import structlog
+
+from watchdog.system.exit import DAEMON_THREAD_NAME
 
 log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 CoroutineFactory = Callable[[], Coroutine[Any, Any, None]]
 
-DAEMON_THREAD_NAME = "abandonable"
 THREAD_RETRY_INTERVAL_S = 0.2
 
 
@@ -97,14 +95,3 @@ async def run_in_daemon_thread(fn: Callable[[], T]) -> T:
             await asyncio.sleep(THREAD_RETRY_INTERVAL_S)
         else:
             return await result
-
-
-def exit_process(code: int) -> NoReturn:
-    """Exit the process. Skip interpreter shutdown if it could crash an abandoned thread in the middle of an import."""
-    if any(thread.name == DAEMON_THREAD_NAME for thread in threading.enumerate()):
-        atexit._run_exitfuncs()
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError, ValueError):
-                stream.flush()
-        os._exit(code)
-    sys.exit(code)

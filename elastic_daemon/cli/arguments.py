@@ -1,30 +1,35 @@
 """The argument parser and help texts of all `elastic-daemon` commands.
 
-Every command builds the whole parser, so this module must not import numpy, torch or the commands themselves.
+Most commands build the whole parser, so this module must not import numpy, torch or the commands themselves.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
-import re
 import socket
 from enum import Enum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, get_args
 
-from elastic_daemon import __version__
+from elastic_daemon.cli.client_arguments import (
+    Subparsers,
+    add_client_commands,
+    add_command,
+    add_connection_arguments,
+    float_or_nan,
+    make_root_parser,
+    parse_seconds,
+)
 from elastic_daemon.cli.plan_arguments import add_autoscale_arguments
 from elastic_daemon.gateway.config import GatewayConfig
-from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
 from elastic_daemon.settings.reference import SettingInfo, all_settings
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.schema import DEFAULT_AGENT_DRAIN_TIMEOUT_S, Device, Settings, default_device, is_port
 from elastic_daemon.settings.values import parse_number
 from watchdog.system.completion import add_completion_command
 from watchdog.system.runtime_dir import default_runtime_dir
-from watchdog.system.terminal import EscapingArgumentParser
 from watchdog.system.text_files import expand_user_path
 
 DEFAULT_MTBF_HOURS: Final = 50_000.0
@@ -37,7 +42,6 @@ DEFAULT_REPAIR_HOURS: Final = 24.0
 DEFAULT_RECOVERY_S: Final = 1.0
 """Conservative assumption for the pause of a shrink or rejoin. `elastic-daemon drill` measures the real one."""
 
-Subparsers = argparse._SubParsersAction  # argparse has no public name for this type
 
 SERVE_EXAMPLES = """\
 examples:
@@ -59,25 +63,6 @@ examples:
 exit status: 0 success; 2 invalid setting
 """
 
-STATUS_EXAMPLES = """\
-examples:
-  elastic-daemon status                                  the daemon in the default runtime directory
-  elastic-daemon status --url http://127.0.0.1:8000
-  elastic-daemon status --url https://gpu-host:8000 --cacert ca.pem
-  elastic-daemon status --url https://gpu-host:8000 --cert operator.pem --cert-key operator-key.pem
-  elastic-daemon status --json | jq .last_recovery.seconds
-  elastic-daemon status --watch                          refresh until Ctrl-C
-  elastic-daemon status --watch 5 --json >> status.jsonl
-exit status: 0 serving (ok, degraded, recovering); 1 not serving; 2 invalid arguments; 3 daemon unreachable
-"""
-
-EVENTS_EXAMPLES = """\
-examples:
-  elastic-daemon events
-  elastic-daemon events --follow | grep rank_excluded
-  elastic-daemon events --url http://127.0.0.1:8000
-exit status: 0 success; 2 invalid arguments; 3 daemon unreachable (with --follow: for a minute)
-"""
 
 DRILL_EXAMPLES = """\
 examples:
@@ -92,62 +77,6 @@ state directory. With TLS, the host name in --url must match the daemon's certif
 exit status: 0 no stream was lost or changed; 1 otherwise; 2 invalid arguments; 3 daemon unreachable or failed to start
 """
 
-OPERATION_EXIT_HELP = (
-    "exit status: 0 done; 1 rejected, failed or rolled back; 2 invalid arguments; 3 daemon unreachable"
-)
-
-SCALE_EXAMPLES = f"""\
-examples:
-  elastic-daemon scale 3                                 remove a degraded rank, else the highest
-  elastic-daemon scale 3 --retire 1                      remove rank 1
-  elastic-daemon scale 6 --timeout 600 --no-wait
-  ELASTIC_ADMIN_KEY=… elastic-daemon scale 4 --url http://10.0.0.5:8000
-Requests are moved, not aborted. A failed operation is rolled back. The new size persists across restarts.
-With `--autoscale on`, it pauses autoscaling until `elastic-daemon autoscale on`.
-{OPERATION_EXIT_HELP}"""
-
-DRAIN_EXAMPLES = f"""\
-examples:
-  elastic-daemon drain 2                                 move its requests and experts, then stop it
-  elastic-daemon drain 2 --timeout 30
-The rank stays out of service until `elastic-daemon release 2`.
-{OPERATION_EXIT_HELP}"""
-
-EXCLUDE_EXAMPLES = f"""\
-examples:
-  elastic-daemon exclude 2                               treat rank 2 as crashed
-The rank stays out of service until `elastic-daemon release 2`.
-{OPERATION_EXIT_HELP}"""
-
-RELEASE_EXAMPLES = f"""\
-examples:
-  elastic-daemon release 2                               let a drained or excluded rank rejoin
-  elastic-daemon release GPU-5d0a1f6c-0000-0000-0000-000000000002
-                                                         end this GPU's quarantine
-{OPERATION_EXIT_HELP}"""
-
-AUTOMATION_EXAMPLES = f"""\
-examples:
-  elastic-daemon automation                              show the current state
-  elastic-daemon automation off                          for maintenance: restore no rank, act on no verdict
-  elastic-daemon automation on
-The daemon still recovers from process exits while automation is off. A restart turns it back on.
-{OPERATION_EXIT_HELP}"""
-
-AUTOSCALE_EXAMPLES = f"""\
-examples:
-  elastic-daemon autoscale                               show demand, size and GPU-hours saved
-  elastic-daemon autoscale off                           pause: keep the current size
-  elastic-daemon autoscale on                            resume, also after a manual scale
-The daemon must run with `--autoscale on` or `advise`; this command does not change that mode.
-{OPERATION_EXIT_HELP}"""
-
-UPGRADE_EXAMPLES = f"""\
-examples:
-  elastic-daemon upgrade                                 after installing another version
-Ranks keep their weights, and no request is lost. Ranks and front end run the old code until the service restarts.
-The upgrade is rejected if the protocols of the two versions differ.
-{OPERATION_EXIT_HELP}"""
 
 CHECK_UPGRADE_EXAMPLES = """\
 examples:
@@ -204,12 +133,7 @@ METAVARS = {
 
 def make_parser() -> argparse.ArgumentParser:
     """Build the parser of `elastic-daemon`."""
-    parser: argparse.ArgumentParser = EscapingArgumentParser(
-        prog="elastic-daemon", description="Keeps large Mixture-of-Experts models serving when GPUs fail."
-    )
-    parser.add_argument("--version", action="version", version=__version__)
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-
+    parser, commands = make_root_parser()
     serve = _add_settings_command(commands, "serve", "serve a model", SERVE_EXAMPLES)
     serve.usage = "elastic-daemon serve [MODEL] [options] [any vLLM engine flag]"
     serve.description = "Serve MODEL (a directory or Hugging Face id; default: the bundled tiny-moe)."
@@ -220,49 +144,23 @@ def make_parser() -> argparse.ArgumentParser:
     config.description = "Show the settings that `serve` would use, and their sources. Keys are masked."
     config.add_argument("--json", action="store_true", help="print one JSON object")
 
-    status = _add_command(commands, "status", "show the state of a running daemon and its ranks", STATUS_EXAMPLES)
-    _add_connection_arguments(status)
-    status.add_argument("--json", action="store_true", help="print the raw /health response")
-    status.add_argument(
-        "--watch", nargs="?", type=_parse_seconds, const=1.0, metavar="S", help="refresh every S seconds (default: 1)"
-    )
-
-    _add_operation_commands(commands)
-
-    events = _add_command(commands, "events", "print the event log, oldest first", EVENTS_EXAMPLES)
-    _add_connection_arguments(events)
-    events.add_argument("--follow", "-f", action="store_true", help="stream new events, also across a restart")
-
+    add_client_commands(commands)
     _add_drill_command(commands)
     _add_agent_command(commands)
     _add_gateway_command(commands)
     summary = "check whether this installation can join a running group"
-    check = _add_command(commands, "check-upgrade", summary, CHECK_UPGRADE_EXAMPLES)
+    check = add_command(commands, "check-upgrade", summary, CHECK_UPGRADE_EXAMPLES)
     check.add_argument("url", metavar="URL", help="the --health-port of a running head or agent")
     _add_plan_command(commands)
     add_completion_command(commands, parser.prog)
     return parser
 
 
-def _add_command(
-    commands: Subparsers[argparse.ArgumentParser], name: str, summary: str, examples: str, **kwargs: Any
-) -> argparse.ArgumentParser:
-    return commands.add_parser(
-        name,
-        help=summary,
-        description=f"{summary[0].upper()}{summary[1:]}.",
-        epilog=examples,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-        **kwargs,
-    )
-
-
 def _add_settings_command(
     commands: Subparsers[argparse.ArgumentParser], name: str, summary: str, examples: str
 ) -> argparse.ArgumentParser:
     """Add a command with one flag per setting. Absent flags stay unset, so that the environment and file apply."""
-    parser = _add_command(commands, name, summary, examples, argument_default=argparse.SUPPRESS)
+    parser = add_command(commands, name, summary, examples, argument_default=argparse.SUPPRESS)
     parser.add_argument("--config", metavar="FILE", help="TOML or vLLM YAML settings file (default: $ELASTIC_CONFIG)")
     for info in all_settings():
         if info.flag is not None:
@@ -300,62 +198,15 @@ def _argparse_options(name: str) -> dict[str, Any]:
     return {"metavar": METAVARS.get(name, "TEXT")}
 
 
-def _add_connection_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--runtime-dir",
-        type=expand_user_path,
-        metavar="DIR",
-        help="the daemon's runtime directory (default: your own daemon's, else the system service's)",
-    )
-    parser.add_argument("--url", help="connect over HTTP instead, e.g. http://127.0.0.1:8000")
-    for flag, meaning in (
-        ("--cacert", "trust only the CAs in this PEM file"),
-        ("--cert", "client certificate (PEM)"),
-        ("--cert-key", "private key, if not in the --cert file"),
-    ):
-        text = f"https: {meaning} (default: ${CLIENT_TLS_ENV_VARS[flag]})"
-        parser.add_argument(flag, type=expand_user_path, metavar="FILE", help=text)
-
-
-def _add_operation_commands(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    scale = _add_command(commands, "scale", "change the number of ranks", SCALE_EXAMPLES)
-    scale.add_argument("ranks", type=_parse_rank_count, metavar="N", help="new number of ranks")
-    scale.add_argument(
-        "--retire", type=_parse_ranks, metavar="RANK[,RANK]", help="ranks to remove (default: automatic)"
-    )
-    drain = _add_command(commands, "drain", "remove a rank gracefully", DRAIN_EXAMPLES)
-    exclude = _add_command(commands, "exclude", "remove a rank immediately", EXCLUDE_EXAMPLES)
-    for parser in (drain, exclude):
-        parser.add_argument("rank", type=_parse_rank, metavar="RANK")
-    release = _add_command(commands, "release", "return a rank or a quarantined GPU to service", RELEASE_EXAMPLES)
-    release.add_argument("what", type=_parse_rank_or_gpu, metavar="RANK|GPU", help="a rank number or GPU UUID")
-    for parser in (scale, drain, exclude, release):
-        add = parser.add_argument
-        timeout_help = "roll back after S seconds (default: 120, longer while ranks start)"
-        add("--timeout", type=_parse_seconds, metavar="S", help=timeout_help)
-        add("--no-wait", action="store_true", help="return once the daemon has accepted the operation")
-        _add_connection_arguments(parser)
-        add("--json", action="store_true", help="print the operation's report as JSON")
-
-    automation = _add_command(commands, "automation", "turn automatic actions on or off", AUTOMATION_EXAMPLES)
-    autoscale = _add_command(commands, "autoscale", "show, pause or resume autoscaling", AUTOSCALE_EXAMPLES)
-    for parser in (automation, autoscale):
-        parser.add_argument("switch", nargs="?", choices=("on", "off"), help="default: show the current state")
-    upgrade = _add_command(commands, "upgrade", "switch the supervisor to the installed version", UPGRADE_EXAMPLES)
-    for parser in (automation, autoscale, upgrade):
-        _add_connection_arguments(parser)
-        parser.add_argument("--json", action="store_true", help="print the raw response")
-
-
 def _add_drill_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    drill = _add_command(commands, "drill", "kill or corrupt a rank under load and compare the output", DRILL_EXAMPLES)
+    drill = add_command(commands, "drill", "kill or corrupt a rank under load and compare the output", DRILL_EXAMPLES)
     drill.description = (
         "Stream completions twice, kill a rank during the second run, and compare the runs token by token.\n"
         "Uses the daemon at --url or in --runtime-dir, or else starts a temporary one.\n"
         "--fault corrupt damages the rank instead, always in a temporary daemon with integrity checks. Only streams\n"
         "that run before finite damage is detected may then differ; with NaN, none may."
     )
-    _add_connection_arguments(drill)
+    add_connection_arguments(drill)
     add = drill.add_argument
     add("--streams", type=int, default=16, metavar="N", help="concurrent clients (default: %(default)s)")
     add("--tokens", type=int, default=200, metavar="N", help="tokens per stream (default: %(default)s)")
@@ -372,7 +223,7 @@ def _add_drill_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    add = _add_command(commands, "agent", "join a daemon as a worker node", AGENT_EXAMPLES).add_argument
+    add = add_command(commands, "agent", "join a daemon as a worker node", AGENT_EXAMPLES).add_argument
     add("first", metavar="ADDRESS:PORT", help="the head node's --hosts-listen")
     add("--hosts-key", type=Path, required=True, metavar="FILE", help="the same key file as on the head node")
     add(
@@ -414,7 +265,7 @@ def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "keep requests alive when a front end or a whole daemon fails"
-    add = _add_command(commands, "gateway", summary, GATEWAY_EXAMPLES).add_argument
+    add = add_command(commands, "gateway", summary, GATEWAY_EXAMPLES).add_argument
     add("urls", nargs="+", metavar="URL", help="a daemon, or a name with one address for each of several")
     add("--gateway-key", type=expand_user_path, required=True, metavar="FILE", help="the same file as the daemons'")
     add("--host", default=Settings.model_fields["host"].default, help="address to listen on (default: %(default)s)")
@@ -426,7 +277,7 @@ def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
         ("--silence-timeout", GatewayConfig.silence_timeout_s, "seconds after which a silent daemon counts as dead"),
         ("--shutdown-timeout", GatewayConfig.shutdown_timeout_s, "seconds for requests to finish after SIGTERM"),
     ):
-        add(flag, type=_parse_seconds, default=default, metavar="S", help=f"{meaning} (default: %(default)g)")
+        add(flag, type=parse_seconds, default=default, metavar="S", help=f"{meaning} (default: %(default)g)")
     for flag, size, meaning in (
         ("--max-body-size", GatewayConfig.max_body_bytes, "return 413 for larger request bodies"),
         ("--max-memory", GatewayConfig.max_memory_bytes, "for the bodies and journals of each worker"),
@@ -442,7 +293,7 @@ def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
 
 
 def _add_plan_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    plan = _add_command(commands, "plan", "compare redundancy levels by memory and availability", PLAN_EXAMPLES)
+    plan = add_command(commands, "plan", "compare redundancy levels by memory and availability", PLAN_EXAMPLES)
     add_autoscale_arguments(plan)
     add = plan.add_argument
     add(
@@ -485,50 +336,13 @@ def _parse_integer(minimum: int, maximum: int, text: str) -> int:
     return number
 
 
-def _parse_rank(text: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,6}", text):
-        raise argparse.ArgumentTypeError(f"expected a rank number, got {text!r}")
-    return int(text)
-
-
-def _parse_rank_count(text: str) -> int:
-    if (count := _parse_rank(text)) < 1:
-        raise argparse.ArgumentTypeError("expected at least 1 rank")
-    return count
-
-
-def _parse_ranks(text: str) -> list[int]:
-    return [_parse_rank(part.strip()) for part in text.split(",")]
-
-
-def _parse_rank_or_gpu(text: str) -> int | str:
-    if re.fullmatch(r"(?:GPU|MIG)-[\w-]+", text, re.IGNORECASE):
-        return text
-    if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"expected a rank number or a GPU UUID (GPU-…), got {text!r}")
-    return _parse_rank(text)
-
-
 def _parse_ports(text: str) -> tuple[int, ...]:
     if not all(map(is_port, text.split(","))):
         raise argparse.ArgumentTypeError(f"expected comma-separated ports from 1 to 65535, got {text!r}")
     return tuple(map(int, text.split(",")))
 
 
-def _float_or_nan(text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        return math.nan
-
-
-def _parse_seconds(text: str) -> float:
-    if not 0 < (seconds := _float_or_nan(text)) <= 86_400:
-        raise argparse.ArgumentTypeError(f"expected seconds, above 0 and at most 86400, got {text!r}")
-    return seconds
-
-
 def _parse_non_negative(text: str) -> float:
-    if not 0 <= (number := _float_or_nan(text)) < math.inf:
+    if not 0 <= (number := float_or_nan(text)) < math.inf:
         raise argparse.ArgumentTypeError(f"expected a finite, non-negative number, got {text!r}")
     return number

@@ -16,8 +16,7 @@ import httpx
 from elastic_daemon.errors import ConfigError, DaemonRefused, DaemonUnreachable
 from elastic_daemon.node.runtime.directory import http_socket_path
 from elastic_daemon.node.runtime.files import LOCK_FILE
-from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
-from elastic_daemon.settings.schema import api_key_header
+from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS, api_key_header
 from elastic_daemon.settings.tls import describe_os_error
 from watchdog.system.runtime_dir import default_runtime_dir
 from watchdog.system.terminal import print_error

@@ -136,3 +136,16 @@ def original_umask() -> Iterator[None]:
         yield
     finally:
         os.umask(previous)
+
+
+def api_key_header() -> dict[str, str]:
+    """Return a client's auth header: the first key in `$ELASTIC_API_KEY`, else `$VLLM_API_KEY`."""
+    keys = [key for key in os.environ.get("ELASTIC_API_KEY", "").strip().split(",") if key]
+    key = keys[0] if keys else os.environ.get("VLLM_API_KEY")
+    return {"Authorization": f"Bearer {key}"} if key else {}
+
+
+def admin_key_header() -> dict[str, str]:
+    """Return the auth header for operations: `$ELASTIC_ADMIN_KEY`, else the API key."""
+    key = os.environ.get("ELASTIC_ADMIN_KEY", "").strip()
+    return {"Authorization": f"Bearer {key}"} if key else api_key_header()

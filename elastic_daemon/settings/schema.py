@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import re
 import shlex
 from collections.abc import Mapping
@@ -641,16 +640,3 @@ class Settings(BaseModel):
         settings = self.model_copy()
         settings._consumed_flags = flags
         return settings
-
-
-def api_key_header() -> dict[str, str]:
-    """Return a client's auth header: the first key in `$ELASTIC_API_KEY`, else `$VLLM_API_KEY`."""
-    keys = [key for key in os.environ.get("ELASTIC_API_KEY", "").strip().split(",") if key]
-    key = keys[0] if keys else os.environ.get("VLLM_API_KEY")
-    return {"Authorization": f"Bearer {key}"} if key else {}
-
-
-def admin_key_header() -> dict[str, str]:
-    """Return the auth header for operations: `$ELASTIC_ADMIN_KEY`, else the API key."""
-    key = os.environ.get("ELASTIC_ADMIN_KEY", "").strip()
-    return {"Authorization": f"Bearer {key}"} if key else api_key_header()

@@ -19,7 +19,7 @@ from rich.status import Status
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint, error_message
 from elastic_daemon.cli.console import escaped_text, format_autoscale, make_console
 from elastic_daemon.errors import DaemonUnreachable, OperationUnavailable
-from elastic_daemon.settings.schema import admin_key_header
+from elastic_daemon.settings.environment import admin_key_header
 from watchdog.system.terminal import escape_controls, print_error
 
 POLL_INTERVAL_S = 0.2

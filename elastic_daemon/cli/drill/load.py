@@ -17,7 +17,7 @@ import httpx
 from elastic_daemon.cli.client import httpx_verify
 from elastic_daemon.cli.drill.report import SchedulingDelay, StreamResult
 from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
-from elastic_daemon.settings.schema import api_key_header
+from elastic_daemon.settings.environment import api_key_header
 
 OnToken = Callable[[int, int], None]
 """Called with a stream's index and the number of tokens that it just received."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from elastic_daemon.cli import entrypoint
+from elastic_daemon.cli.commands import serve_or_config
 from elastic_daemon.cli.commands.serve_multinode import (
     DEFAULT_RPC_PORT,
     DEFAULT_SUPERVISOR_PORT,
@@ -132,7 +132,7 @@ def serve(clean_environment, tmp_path):
     calls = []
     clean_environment.chdir(tmp_path)
     clean_environment.setattr("elastic_daemon.cli.commands.serve.run_serve", lambda sources: calls.append(sources) or 0)
-    clean_environment.setattr(entrypoint, "run_worker_node", lambda multinode, _: calls.append(multinode) or 0)
+    clean_environment.setattr(serve_or_config, "run_worker_node", lambda multinode, _: calls.append(multinode) or 0)
 
     def start(line, **environ):
         for name, value in environ.items():

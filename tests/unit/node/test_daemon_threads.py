@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 
-from elastic_daemon.concurrency import DAEMON_THREAD_NAME, exit_process, run_in_daemon_thread
+from elastic_daemon.concurrency import run_in_daemon_thread
+from watchdog.system.exit import DAEMON_THREAD_NAME, exit_process
 
 BUSY = """
 import asyncio, atexit, sys, time
-from elastic_daemon.concurrency import run_in_daemon_thread, exit_process
+from elastic_daemon.concurrency import run_in_daemon_thread
+from watchdog.system.exit import exit_process
 
 async def main():
     asyncio.ensure_future(run_in_daemon_thread(lambda: time.sleep(60)))

@@ -9,7 +9,8 @@ import pytest
 
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.schema import BUNDLED_MODEL, BUNDLED_NAME, Device, admin_key_header
+from elastic_daemon.settings.environment import admin_key_header
+from elastic_daemon.settings.schema import BUNDLED_MODEL, BUNDLED_NAME, Device
 from elastic_daemon.settings.sources import CONFIG_ENV_VAR, load_settings
 from watchdog.system.runtime_dir import default_runtime_dir
 

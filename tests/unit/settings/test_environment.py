@@ -10,10 +10,10 @@ import pytest
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings import environment
-from elastic_daemon.settings.environment import VLLM_SERVER_ENV_VARS, EnvVarEffect, VllmEnvVar
+from elastic_daemon.settings.environment import VLLM_SERVER_ENV_VARS, EnvVarEffect, VllmEnvVar, api_key_header
 from elastic_daemon.settings.reference import all_settings
 from elastic_daemon.settings.resolve import to_env_var
-from elastic_daemon.settings.schema import SECURITY_SETTINGS, Settings, api_key_header
+from elastic_daemon.settings.schema import SECURITY_SETTINGS, Settings
 from elastic_daemon.settings.sources import LoadedSettings, SettingsSources
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

@@ -1,0 +1,122 @@
+"""Reads the command line of `serve` and `config`, which also accept vLLM's flags, and starts a head or a worker."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from elastic_daemon.cli.commands.config import show_config
+from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query, parse_serve_argv, show_help
+from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.early_flags import partition_flags
+from elastic_daemon.settings.resolve import add_config_locations
+from elastic_daemon.settings.sources import SettingsSources
+
+ServeFunction = Callable[[SettingsSources], int]
+
+NON_SETTING_ARGS = ("command", "print_config", "json")
+
+HEAD_ONLY_SETTINGS = frozenset(
+    {"survive_hosts", "agents", "accelerator_type", "ranks_per_host", "leader_lease", "evict_workers", "health_port"}
+)
+
+
+def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], serve: ServeFunction | None) -> int:
+    """Run one of the two commands that also accept vLLM's flags."""
+    command, *words = argv
+    own_flags = daemon_flags(parser, command)
+    if (query := find_help_query(words)) is not None:
+        return show_help(query, own_flags.values())
+    parsed = parse_serve_argv(words, own_flags)
+    args, engine_flags = parser.parse_known_args([command, *parsed.flags])
+    if parsed.model is not None:
+        args.model = parsed.model
+    show_only = command == "config" or "print_config" in args
+    try:
+        sources = _build_sources(args, engine_flags)
+        if (multinode := _apply_multinode_flags(args, engine_flags)) is not None:
+            sources = replace(_build_sources(args, multinode.other_flags), consumed_flags=multinode_flags())
+        loaded = sources.load()
+    except ConfigError:
+        if not show_only and serve is None:
+            _drain_previous_daemon()
+        raise
+    if multinode is not None and multinode.is_worker:
+        if not show_only:
+            return run_worker_node(multinode, args)
+    elif (index := parsed.model_candidate) is not None and "model" not in loaded.explicit:
+        return run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]], serve)
+    if show_only:
+        return show_config(loaded, as_json="json" in args)
+    from elastic_daemon.cli.commands.serve import run_serve
+
+    return (serve or run_serve)(sources)
+
+
+def run_worker_node(multinode: MultiNodeArgs, args: argparse.Namespace) -> int:
+    """Run `serve` as an agent. The head node supplies the model and the engine flags."""
+    from elastic_daemon.cli.commands.agent import AgentOptions, join_head_node
+
+    loaded = _build_sources(args).load()
+    settings, name, lb = loaded.settings, socket.gethostname(), multinode.external_lb
+    if settings.hosts_key is None:
+        raise ConfigError("a worker node requires the head node's --hosts-key to authenticate. See docs/hosts.md.")
+    assert multinode.head_address is not None
+    if lb is not None and lb.rank is not None:  # other ranks' agents may run on the same machine
+        name = f"{name}-rank{lb.rank}"
+        if "runtime_dir" not in loaded.explicit and "RUNTIME_DIRECTORY" not in os.environ:
+            runtime_dir = settings.runtime_dir.with_name(f"{settings.runtime_dir.name}-rank{lb.rank}")
+            settings = settings.model_copy(update={"runtime_dir": runtime_dir})
+    ports = () if lb is None else (settings.port, *settings.more_ports)
+    options = AgentOptions(head_timeout_s=settings.head_timeout if "head_timeout" in loaded.explicit else None)
+    return join_head_node(settings, multinode.head_address, multinode.local_ranks, name, ports, options)
+
+
+def _build_sources(args: argparse.Namespace, engine_flags: Sequence[str] = ()) -> SettingsSources:
+    flags = {name: value for name, value in vars(args).items() if name not in NON_SETTING_ARGS}
+    return SettingsSources({**flags, "engine_flags": tuple(engine_flags)} if engine_flags else flags)
+
+
+def _apply_multinode_flags(args: argparse.Namespace, engine_flags: Sequence[str]) -> MultiNodeArgs | None:
+    """Translate vLLM's multi-node flags from all sources into settings in `args`. Raises ConfigError."""
+    sources = _build_sources(args)
+    loaded = sources.load_partial("data_parallel_size")
+    explicit = loaded.explicit
+    ranks = loaded.settings.data_parallel_size if "data_parallel_size" in explicit else None
+    flags = (*sources.find_vllm_flags(multinode_flags()), *engine_flags)
+    on_command_line, _ = partition_flags(engine_flags, multinode_flags())
+    try:
+        multinode = parse_multinode_flags(
+            flags, ranks, has_key="hosts_key" in explicit, from_config=not on_command_line
+        )
+    except ConfigError as error:
+        raise ConfigError(add_config_locations(str(error), explicit)) from error
+    if multinode is None:
+        return None
+    if multinode.external_lb is not None:
+        settings = sources.load_partial("port", "more_ports").settings
+        if "host" not in explicit:
+            args.host = "0.0.0.0"  # the load balancer is remote and expects vLLM's default
+        if "ignore_rank_header" not in explicit:
+            args.ignore_rank_header = True  # the load balancer numbers each server's ranks from 0
+        if more_ports := multinode.external_lb.more_ports(settings.port):
+            args.more_ports = ",".join(map(str, dict.fromkeys((*more_ports, *settings.more_ports))))
+    if multinode.is_worker:  # unset head node settings, which are invalid without --hosts-listen
+        vars(args).update(dict.fromkeys(explicit.keys() & HEAD_ONLY_SETTINGS))
+    elif multinode.head_address is not None:
+        derived = {"hosts_listen": multinode.head_address, "local_ranks": multinode.local_ranks}
+        # The daemon's own flags take precedence over vLLM flags from the file or the environment.
+        vars(args).update(derived if on_command_line else derived | vars(args))
+    return multinode
+
+
+def _drain_previous_daemon() -> None:
+    """Gracefully stop a daemon that outlived a service restart with invalid settings, so that it loses no request."""
+    from elastic_daemon.head.master.systemd_shim import find_service_context, stop_detached_daemon
+
+    if (service := find_service_context(os.environ)) is not None:
+        stop_detached_daemon(service, os.environ)
