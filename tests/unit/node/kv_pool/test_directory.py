@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import shutil
 import stat
@@ -121,6 +122,7 @@ def test_link_follows_the_runtime_directory(runtime: RuntimeDir, owner: PoolDire
 @pytest.mark.parametrize("delete", [files.delete_file, Path.unlink])
 def test_segment_has_no_name_and_lives_as_long_as_its_link(runtime, owner, delete):
     path = segment_path(runtime.kv_pool_dir, 1)
+    gc.collect()  # or the sockets that earlier tests left could close meanwhile
     descriptors = len(os.listdir("/proc/self/fd"))
     Segment.create(path, LAYOUT, 4).close()
     owner.ensure()
