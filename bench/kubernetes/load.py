@@ -18,7 +18,7 @@ import httpx
 
 from elastic_daemon.cli.drill.load import run_stream
 from elastic_daemon.cli.drill.report import StreamResult
-from elastic_daemon.settings.schema import api_key_header
+from elastic_daemon.settings.environment import api_key_header
 
 INTERVAL_S = 0.5
 TOKENS = 48

@@ -37,7 +37,7 @@ from elastic_daemon.cli.drill.load import make_sampling_prompts, run_streams, sc
 from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.cli.drill.sampling import make_samplings
 from elastic_daemon.errors import DaemonUnreachable, ElasticError
-from elastic_daemon.settings.schema import admin_key_header
+from elastic_daemon.settings.environment import admin_key_header
 from watchdog.errors import NotRunning, WatchdogError
 from watchdog.simulator import Simulator, SimulatorError
 from watchdog.status import read_status

@@ -27,7 +27,8 @@ from elastic_daemon.cli.client import httpx_verify
 from elastic_daemon.cli.drill.daemon import DaemonHandle, ProgressDisplay, start_daemon
 from elastic_daemon.errors import StartError
 from elastic_daemon.node.processes.launcher import child_environment
-from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL, BUNDLED_NAME, api_key_header
+from elastic_daemon.settings.environment import api_key_header
+from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL, BUNDLED_NAME
 from watchdog.system.linux import die_with_parent
 
 REPOSITORY = Path(__file__).parents[2]

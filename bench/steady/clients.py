@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 from urllib.parse import urlsplit
 
-from elastic_daemon.settings.schema import api_key_header
+from elastic_daemon.settings.environment import api_key_header
 
 FIRST_TOKEN_ID = 3
 """Lower ids are special tokens, at least in this project's test models."""

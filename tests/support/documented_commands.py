@@ -137,6 +137,7 @@ BENCH_SMOKE_ARGS = {
     "bench.accuracy": ("--help",),
     "bench.detection": ("--help",),
     "bench.steady": ("--help",),
+    "bench.interfaces": ("--help",),
     "bench.front_end": ("--help",),
     "bench.elasticity": ("--help",),
     "bench.soak": ("--help",),

@@ -27,7 +27,7 @@ from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import ProgressDisplay, RankProcesses, start_daemon
 from elastic_daemon.cli.drill.load import make_prompts, run_streams
 from elastic_daemon.cli.drill.sampling import Sampling
-from elastic_daemon.settings.schema import admin_key_header
+from elastic_daemon.settings.environment import admin_key_header
 from tests.contract.models.published_models import DRAFTING
 from tests.e2e.disaggregated import LOOPBACK
 

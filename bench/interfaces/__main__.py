@@ -1,0 +1,5 @@
+import sys
+
+from bench.interfaces.benchmark import main
+
+sys.exit(main())
