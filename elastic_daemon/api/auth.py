@@ -144,7 +144,9 @@ def get_authorization(headers: Headers) -> str | None:
 
 
 def _matches_any_key(authorization: str | None, keys: Sequence[str]) -> bool:
-    scheme, _, token = (authorization or "").partition(" ")
+    if not authorization:
+        return False
+    scheme, _, token = authorization.partition(" ")
     # Compare fixed-length digests, and all of them, so that timing reveals neither a key's length nor its position.
     digest = _digest(token)
     matches = [hmac.compare_digest(digest, _digest(key)) for key in keys]

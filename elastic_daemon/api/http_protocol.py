@@ -1,4 +1,4 @@
-"""Workarounds for uvicorn and the event loop: ignoring protocol upgrades, and closing TLS connections promptly."""
+"""Workarounds for uvicorn and the event loop: protocol upgrades, extra writes, and closing TLS connections."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import httptools
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 INVALID_REQUEST_MESSAGE = "Invalid HTTP request received."
 FLUSH_POLL_INTERVAL_S = 0.25
@@ -46,10 +46,39 @@ class NoUpgradeProtocol(HttpToolsProtocol):
     def on_headers_complete(self) -> None:
         if not self.parser.should_upgrade():
             super().on_headers_complete()
+            if self.cycle is not None and self.cycle.scope is self.scope:
+                self.cycle.transport = cast(asyncio.Transport, _HeadBuffer(self.cycle))
 
     def on_message_complete(self) -> None:
         if not self.parser.should_upgrade():
             super().on_message_complete()
+
+
+class _HeadBuffer:
+    """Sends a response's head together with its body, because each write is a system call that wakes the client.
+
+    It stands in for a cycle's transport until then. A stream's head goes out at once, since its body may take long.
+    """
+
+    def __init__(self, cycle: RequestResponseCycle) -> None:
+        self._cycle, self._transport, self._head = cycle, cycle.transport, b""
+        self.is_closing = self._transport.is_closing
+
+    def write(self, data: bytes) -> None:
+        if not self._head and b"\r\ncontent-length: " in data:
+            self._head = data
+            asyncio.get_running_loop().call_soon(self._flush)
+        else:
+            self._flush(data)
+
+    def close(self) -> None:
+        self._flush()
+        self._transport.close()
+
+    def _flush(self, body: bytes = b"") -> None:
+        head, self._head, self._cycle.transport = self._head, b"", self._transport
+        if (head or body) and not self._transport.is_closing():
+            self._transport.writelines((head, body))
 
 
 class FlushingTlsTransport:

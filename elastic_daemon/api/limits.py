@@ -235,8 +235,12 @@ class _LimitedRequest:
         if not self._response_started:
             self._response_started = True
             timeout_s = 0 if self._error_response is _BODY_TIMEOUT_RESPONSE else BODY_DRAIN_TIMEOUT_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    while self._body_expected and not self._body_complete:
-                        await self._receive_chunk()
+            if not self._body_complete:
+                await self._discard_body(timeout_s)
         await self._raw_send(message)
+
+    async def _discard_body(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._body_expected and not self._body_complete:
+                    await self._receive_chunk()

@@ -275,6 +275,8 @@ async def _read_body(scope: Scope, receive: Receive) -> bytes:
 
 async def _relay_response(response: httpx.Response, receive: Receive, send: Send) -> None:
     """Stream the response to the client until it is complete or the client disconnects."""
+    if response.is_stream_consumed:
+        return await _send_response(response, send)
     sending = asyncio.ensure_future(_send_response(response, send))
     disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
     try:

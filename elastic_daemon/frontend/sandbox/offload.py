@@ -12,7 +12,7 @@ import os
 import secrets
 import socket
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cache, partial
 from typing import Any
 
@@ -57,6 +57,9 @@ MEMORY_PER_CONTEXT_TOKEN = 1280
 MAX_VALIDATION_ERRORS = 100
 
 _OWN_PARSER = "the parser of the sandbox's renderer"
+
+SHORT_PROMPT_LENGTH = 2048
+"""Up to this many characters or tokens are converted in the event loop, since a thread would cost about as much."""
 
 
 def get_sandbox_limits(settings: FrontendSettings, config: VllmConfig) -> SandboxLimits:
@@ -150,10 +153,12 @@ def offload_rendering(state: State, sandboxes: SandboxPool) -> None:
         return render_and_try_grammar
 
     def offload_tokens(inline: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-        def process(*args: Any) -> Awaitable[Any]:
+        async def process(prompt: Mapping[str, Any], params: Any) -> Any:
             if can_offload and IS_LARGE_BODY.get():
-                return run_for_request(sandboxes, "detokenizing", _process_tokens, *args)
-            return inline(*args)
+                return await run_for_request(sandboxes, "detokenizing", _process_tokens, prompt, params)
+            if len(prompt.get("prompt_token_ids") or prompt.get("prompt") or ()) <= SHORT_PROMPT_LENGTH:
+                return online.renderer.tokenize_prompt(prompt, params)
+            return await inline(prompt, params)
 
         return process
 
