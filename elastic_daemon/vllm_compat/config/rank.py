@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import hashlib
+from collections.abc import Iterator
 from typing import Any
 
 from vllm import envs
@@ -85,6 +86,21 @@ class RankParallelConfig(ParallelConfig):
         with override_attrs(fields["eplb_config"], num_redundant_experts=0, communicator=None):
             super().__init__(**fields | {"enable_eplb": False})
         self.enable_eplb = fields["enable_eplb"]
+
+    def compute_hash(self) -> Any:
+        with self._without_group_size():
+            return super().compute_hash()
+
+    def compile_factors(self) -> Any:
+        """The name of `compute_hash` since vLLM 0.35."""
+        with self._without_group_size():
+            return super().compile_factors()
+
+    @contextlib.contextmanager
+    def _without_group_size(self) -> Iterator[None]:
+        """Keep the size out of the compile cache's key: a rank runs the same compiled code in groups of any size."""
+        with override_attrs(self, data_parallel_size=0), override_attrs(self.eplb_config, num_redundant_experts=0):
+            yield
 
 
 def build_rank_config(config: VllmConfig, plan: RankPlan) -> VllmConfig:

@@ -111,3 +111,16 @@ def test_unwritable_scratch_dir_is_named(tmp_path, monkeypatch):
     set_rank_plan(config := SimpleNamespace(additional_config={}), RankPlan(0, (0,), 1, str(tmp_path / "descriptor")))
     with pytest.raises(StartError, match=f"cannot write to {tmp_path} in the runtime directory: Is a directory"):
         LocalExecutor(config)
+
+
+def test_compile_cache_key_ignores_the_group_but_not_the_shards(tmp_path):
+    deployment = build_deployment(["--model", str(BUNDLED_MODEL), "--tensor-parallel-size", "2"], 2, 1, "cpu")
+
+    def key(members, shards=2):
+        plan = RankPlan(members[-1], members, deployment.slots, str(tmp_path), shards=shards)
+        config = build_rank_config(deployment.config, plan)
+        factors = (config.compile_factors if hasattr(config, "compile_factors") else config.compute_hash)()
+        assert config.parallel_config.data_parallel_size == len(members)
+        return factors
+
+    assert key((0,)) == key((0, 1)) == key((0, 1, 2, 5)) != key((0, 1), shards=1)
