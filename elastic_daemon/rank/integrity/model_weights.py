@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
+from pathlib import Path
 from weakref import WeakKeyDictionary
 
 import structlog
@@ -20,8 +21,9 @@ from vllm.model_executor.offloader.base import get_offloader
 from vllm.model_executor.offloader.prefetch import PrefetchOffloader
 
 from elastic_daemon.rank.experts.slots import ExpertSlots
+from elastic_daemon.rank.integrity.known_references import KnownReferences
 from elastic_daemon.rank.integrity.references import SlotReferences
-from elastic_daemon.rank.integrity.weights import WeightChecker
+from elastic_daemon.rank.integrity.weights import Damage, WeightChecker
 from elastic_daemon.rank.lora.manager import ElasticWorkerLoRAManager
 from elastic_daemon.vllm_compat.onednn import PackedMatrix, find_packed_matrix, finish_packing, iter_cpu_linear_state
 
@@ -107,10 +109,16 @@ class AdapterReferences(SlotReferences):
 class ModelWeightChecker(WeightChecker):
     """Checks the weights of loaded models. Without `slots`, experts cannot be reloaded, and so count as dense."""
 
-    def __init__(self, models: Sequence[torch.nn.Module], slots: ExpertSlots | None, device: torch.device) -> None:
+    def __init__(
+        self,
+        models: Sequence[torch.nn.Module],
+        slots: ExpertSlots | None,
+        device: torch.device,
+        references_file: Path | None = None,
+    ) -> None:
         experts = [] if slots is None else slots.get_all_weights()
         super().__init__([weights for _, weights in experts], [name for name, _ in experts])
-        self._models, self._device = models, device
+        self._models, self._device, self._known = models, device, KnownReferences(references_file)
         # A view of a slot changes with the slot.
         self._slot_storages = {part.untyped_storage().data_ptr() for _, weights in experts for part in weights.values()}
         self._covered: set[tuple[int, int]] = set()
@@ -126,8 +134,16 @@ class ModelWeightChecker(WeightChecker):
         if lora_manager is not None and (stacked := {name: t for name, t in iter_lora_slots(modules) if t.numel()}):
             self.add(adapters := AdapterReferences(stacked))
             lora_manager.observe_activations(adapters.on_activated)
+        self._known.save()
         if self.unchecked:
             log.warning("weights_unchecked", count=len(self.unchecked), first=min(self.unchecked))
+
+    def find_damage(self, slots: Iterable[tuple[int, int]] | None = None) -> Damage | None:
+        if (damage := super().find_damage(slots)) is not None and any(
+            name.endswith(PACKED_NAME) for name in damage.tensors
+        ):
+            self._known.discard()
+        return damage
 
     def _add_loaded(self, modules: Sequence[tuple[str, torch.nn.Module]]) -> None:
         for _, module in modules:
@@ -136,7 +152,7 @@ class ModelWeightChecker(WeightChecker):
         for name, layer, matrix in iter_packed_layers(modules):
             if layer not in self._packed_layers:
                 self._packed_layers.add(layer)
-                self.add_packed(name, matrix)
+                self.add_packed(name, matrix, self._known)
 
     def _add_new(self, tensors: NamedTensors) -> None:
         refilled = {buffer.untyped_storage().data_ptr() for buffer in _iter_prefetch_buffers()}

@@ -39,24 +39,26 @@ class Piece:
 
 
 class PackedPiece:
-    """Consecutive rows of a matrix that only its layer can read. The reference is taken from their present content."""
+    """Consecutive rows of a matrix that only its layer can read. Unless it is `known`, the reference is taken now."""
 
     slots = range(1)
 
-    def __init__(self, name: str, matrix: PackedMatrix, start: int, count: int) -> None:
+    def __init__(self, name: str, matrix: PackedMatrix, start: int, count: int, known: dict[str, torch.Tensor]) -> None:
         self.name, self._matrix, self._start, self._count = name, matrix, start, count
         self.nbytes = count * _estimate_row_cost(matrix)  # of a tensor that takes as long to check
-        self.reference = self.compute()
+        if (key := f"{name} {start} {count}") not in known:
+            known[key] = self.compute()
+        self.reference = known[key]
 
     def compute(self) -> torch.Tensor:
         return checksum(self._matrix.read(self._start, self._count))
 
 
-def split_packed(name: str, matrix: PackedMatrix) -> Iterator[PackedPiece]:
+def split_packed(name: str, matrix: PackedMatrix, known: dict[str, torch.Tensor]) -> Iterator[PackedPiece]:
     """Yield pieces of equal size, the last of which may overlap, because oneDNN compiles a kernel for each size."""
     count = min(matrix.rows, max(MIN_PACKED_ROWS, CPU_PIECE_BYTES // _estimate_row_cost(matrix)))
     for start in range(0, matrix.rows, count):
-        yield PackedPiece(name, matrix, min(start, matrix.rows - count), count)
+        yield PackedPiece(name, matrix, min(start, matrix.rows - count), count, known)
 
 
 def _estimate_row_cost(matrix: PackedMatrix) -> int:

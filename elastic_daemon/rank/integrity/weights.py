@@ -82,9 +82,9 @@ class WeightChecker:
             if tensor.numel():
                 self.add(SlotReferences({name: tensor.detach()[None]}))
 
-    def add_packed(self, name: str, matrix: PackedMatrix) -> None:
+    def add_packed(self, name: str, matrix: PackedMatrix, known: dict[str, torch.Tensor]) -> None:
         """Take the references of weights that only their layer can read. Add some tensor first, for `first_piece`."""
-        self._add_pieces(list(split_packed(name, matrix)))
+        self._add_pieces(list(split_packed(name, matrix, known)))
 
     @property
     def first_piece(self) -> Piece:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
@@ -154,8 +156,9 @@ class ElasticModelRunner:
         plan = get_rank_plan(self.vllm_config)
         if plan.integrity_checks:
             slots = self.expert_slots if self.parallel_config.enable_eplb else None
+            references = Path(plan.scratch_dir, f"references-{os.getppid()}-{plan.shard}-{plan.shards}")
             try:
-                self.weight_checker = ModelWeightChecker(self._loaded_models.models, slots, self.device)
+                self.weight_checker = ModelWeightChecker(self._loaded_models.models, slots, self.device, references)
                 self.eplb_state.weight_checker = self.weight_checker
             except Exception as error:  # counts as a failed self-test
                 self.weight_checker_error = summarize_error(error)

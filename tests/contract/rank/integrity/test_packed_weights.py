@@ -72,8 +72,8 @@ def make_int8_layer(weight: torch.Tensor, *, static: bool = False, symmetric: bo
     return layer
 
 
-def check(layer: torch.nn.Module) -> ModelWeightChecker:
-    checker = ModelWeightChecker([torch.nn.Sequential(layer)], None, torch.device("cpu"))
+def check(layer: torch.nn.Module, references_file=None) -> ModelWeightChecker:
+    checker = ModelWeightChecker([torch.nn.Sequential(layer)], None, torch.device("cpu"), references_file)
     checker.add_derived_weights(None)
     return checker
 
@@ -167,3 +167,13 @@ def test_embedding_that_vllm_would_pack_at_its_first_use_is_checked() -> None:
     checker = check(layer)
     swap_packed_weights(layer, make_float_layer(flip_bit(weight, 1, 2, 0)))
     assert checker.find_damage().tensors == (NAME,)
+
+
+def test_a_later_rank_uses_the_references_of_the_first_until_one_differs(tmp_path) -> None:
+    weight, file = random_weights(50, 70), tmp_path / "references"
+    check(make_float_layer(flip_bit(weight, 1, 2, 0)), file)
+    assert check(make_float_layer(weight), file).find_damage().tensors == (NAME,)
+    assert check(make_float_layer(weight), file).find_damage() is None
+    assert check(make_float_layer(weight), file).find_damage() is None
+    file.write_bytes(b"cut off")
+    assert check(make_float_layer(weight), file).find_damage() is None
