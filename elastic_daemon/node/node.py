@@ -243,6 +243,8 @@ class Node:
     async def _start_rank(self, command: m.StartRank) -> None:
         identity = command.rank, command.incarnation
         await self._owner.check_runtime_dir()
+        if self._config.device is Device.CUDA:
+            await self.ranks.wait_for_predecessor(command.rank)
         try:
             pids = await self.ranks.fork(self.kv_pool.assign(self._make_fork_request(command)))
         except ControlClosed:
@@ -269,6 +271,7 @@ class Node:
             host_copies_dir=str(runtime.experts_dir) if command.host_copies else None,
             input_address=runtime.zmq_addresses["input_address"],
             output_address=runtime.zmq_addresses["output_address"],
+            is_light=command.is_light,
         )
 
     def _on_rank_report(self, report: m.RankExited | m.RankReaped) -> None:

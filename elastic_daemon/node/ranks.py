@@ -25,6 +25,8 @@ from elastic_daemon.wire.zygote_messages import ChildInfo, ForkRank
 
 log = structlog.get_logger(__name__)
 
+PREDECESSOR_TIMEOUT_S = 1.0
+
 MAX_NICENESS = 19
 
 
@@ -118,6 +120,12 @@ class RankProcesses:
         """Wait until all ranks have exited, or return after `timeout_s`."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*(child.exited.wait() for child in self._ranks.values())), timeout_s)
+
+    async def wait_for_predecessor(self, rank: int) -> None:
+        """Let the rank's last process free its GPU memory. The driver of a lost GPU may never release it."""
+        exits = [child.exited.wait() for (other, _), child in self._ranks.items() if other == rank]
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*exits), PREDECESSOR_TIMEOUT_S)
 
     def watch_lifeline(self, identity: Identity, lifeline: str) -> None:
         """Each supervisor asks for this, but a lifeline can have only one watcher."""

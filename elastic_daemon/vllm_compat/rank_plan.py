@@ -42,6 +42,8 @@ class RankPlan:
     """Called on a separate thread with the `Failure` of a TP worker."""
     incarnation: int = 1
     integrity_checks: bool = False
+    is_light: bool = False
+    """Read only a few experts, and leave the rest to a respread."""
 
     @property
     def slots_per_shard(self) -> int:
@@ -50,6 +52,12 @@ class RankPlan:
     @property
     def position(self) -> int:
         return self.members.index(self.rank)
+
+
+def supports_light_start(config: VllmConfig) -> bool:
+    """Quantization can derive a layer's state from its experts, and no light start with it has been tested."""
+    models = config.model_config, getattr(config.speculative_config, "draft_model_config", None)
+    return config.parallel_config.enable_eplb and all(model is None or model.quantization is None for model in models)
 
 
 class AdditionalConfig(dict[str, Any]):

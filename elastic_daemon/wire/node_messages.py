@@ -17,7 +17,7 @@ class StartRank:
     """Fork a rank on the node's `gpus`, which are empty if they are unknown. The reply is `RankForked`.
 
     `members` is the planned group, and `slots` the number of expert slots per layer. With `host_copies`, the rank keeps
-    copies of experts in host memory.
+    copies of experts in host memory. If it `is_light`, it may read only a few experts.
     """
 
     rank: int
@@ -27,6 +27,7 @@ class StartRank:
     gpus: tuple[str, ...]
     log_level: str
     host_copies: bool
+    is_light: bool = False
 
 
 @dataclass(frozen=True)

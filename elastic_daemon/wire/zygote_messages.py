@@ -52,7 +52,7 @@ class ForkRank:
     and connects to the supervisor at `control_socket` and to the front end at `input_address` and `output_address`. Its
     paths are `fence_word`, `scratch_dir`, `heartbeat_dir` and `host_copies_dir` (null without host copies).
     `kv_pool_dir` holds the node's KV pool (null without one), in which the rank's shards may allocate `kv_pool_bytes`
-    in total. With 0 bytes, the rank only reads.
+    in total. With 0 bytes, the rank only reads. If it `is_light`, it may read only a few experts.
     """
 
     rank: int
@@ -71,6 +71,7 @@ class ForkRank:
     output_address: str
     kv_pool_dir: str | None = None
     kv_pool_bytes: int = 0
+    is_light: bool = False
 
     @property
     def title(self) -> str:

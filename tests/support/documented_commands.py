@@ -138,6 +138,7 @@ BENCH_SMOKE_ARGS = {
     "bench.detection": ("--help",),
     "bench.steady": ("--help",),
     "bench.interfaces": ("--help",),
+    "bench.rejoin": ("--help",),
     "bench.front_end": ("--help",),
     "bench.elasticity": ("--help",),
     "bench.soak": ("--help",),

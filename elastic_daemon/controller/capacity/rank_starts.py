@@ -16,6 +16,7 @@ from elastic_daemon.controller.shutdown import Shutdown
 from elastic_daemon.controller.state import ControllerState, Phase
 
 NO_USABLE_GPU = "no usable GPU"
+RECOVERY_RECHECK_S = 0.05
 
 
 @dataclass
@@ -83,7 +84,8 @@ class RestartBackoff:
     ) -> float | None:
         """Record a loss, and return the restart time, or None if the rank must not restart on this device."""
         policy = self.policy
-        delay_s = policy.backoff(count_in_window(self._loss_times.setdefault(rank, []), now, policy.restart_window_s))
+        losses = count_in_window(self._loss_times.setdefault(rank, []), now, policy.restart_window_s)
+        delay_s = policy.backoff(losses) if losses > 1 else 0.0
         if had_served:
             return now + delay_s
         failures = self._failures[rank]
@@ -132,9 +134,9 @@ class CapacityManager:
     def on_backoff_expired(self, ranks: Iterable[int]) -> None:
         """Delay restarts during a recovery, since they would compete with it for the disk, CPUs and driver."""
         core = self._core
-        if core.phase in (Phase.FENCING, Phase.REGROUPING) and core.has_enough_members:
+        if core.phase in (Phase.FENCING, Phase.REGROUPING, Phase.RESUMING) and core.has_enough_members:
             for rank in ranks:
-                core.arm(Deadline.RANK_RESTART, core.policy.restart_backoff_s, rank)
+                core.arm(Deadline.RANK_RESTART, RECOVERY_RECHECK_S, rank)
 
     def _in_backoff(self, rank: int) -> bool:
         return self._core.deadlines.get(Deadline.RANK_RESTART, rank) is not None
@@ -169,10 +171,17 @@ class CapacityManager:
         self.waiting_for_gpu.discard(rank)
         record = core.ranks.start(rank, core.now)
         core.arm(Deadline.RANK_START, core.policy.start_timeout_s, rank)
-        action = p.StartRank(rank, record.incarnation, tuple(sorted(self.wanted)), core.policy.slots, gpus)
+        members, is_light = tuple(sorted(self.wanted)), self._may_start_light(rank)
+        action = p.StartRank(rank, record.incarnation, members, core.policy.slots, gpus, is_light)
         fields = {"gpu": action.gpu, "gpus": gpus} if len(gpus) > 1 else {"gpu": action.gpu}
         core.record_event("rank_starting", rank=rank, incarnation=record.incarnation, attempt=record.starts, **fields)
         core.emit(action)
+
+    def _may_start_light(self, rank: int) -> bool:
+        """Return True if peers can send a rank its experts. After a failed start, a full one rules this cause out."""
+        core = self._core
+        has_peers = core.has_enough_members and core.policy.can_hold_experts(len(self.wanted) - 1)
+        return core.policy.respread and has_peers and self.restart_backoff.last_error(rank) is None
 
     def on_loaded(self, record: RankRecord) -> None:
         self._weights_loaded.add(record.identity)
@@ -187,16 +196,18 @@ class CapacityManager:
             if Deadline.START in deadlines:
                 deadlines.arm(Deadline.START, until)
 
-    def on_standby(self, record: RankRecord, gpu: str | None) -> None:
-        """Record that a rank has finished starting. `gpu` is the GPU that it reports."""
+    def on_standby(self, record: RankRecord, ready: p.RankReady) -> None:
+        """Record that a rank has finished starting."""
         core = self._core
         start_s = self.last_start_s = core.now - record.since
         core.ranks.transition(record.rank, RankState.STANDBY, core.now)
         core.deadlines.disarm(Deadline.RANK_START, record.rank)
         self._weights_loaded.discard(record.identity)
-        if gpu is not None:
-            self.gpus.set_rank_gpu(record.rank, gpu)
-        core.record_event("rank_standby", rank=record.rank, incarnation=record.incarnation)
+        if ready.gpu is not None:
+            self.gpus.set_rank_gpu(record.rank, ready.gpu)
+        seconds = {"process": round(max(0.0, start_s - sum(ready.seconds.values())), 3), **ready.seconds}
+        fields = {"checkpoint_bytes": ready.checkpoint_bytes, "seconds": seconds}
+        core.record_event("rank_standby", rank=record.rank, incarnation=record.incarnation, **fields)
         indispensable = not core.policy.can_hold_experts(len(self.wanted) - 1)
         if indispensable and 0 < core.policy.hold_timeout_s < start_s and not core.ranks.in_states(RankState.STARTING):
             hint = "no other rank can replace this one, and held requests would fail before it restarts"

@@ -54,6 +54,11 @@ class ExpertTracker:
             if layout.digest != layouts[reference].digest
         }
 
+    def shares_state(self, rank: int, peers: Sequence[int]) -> bool:
+        """Return True if there are peers, and all have the same state outside their slots as `rank`."""
+        states = {None if (layout := self.layouts.get(one)) is None else layout.shared_state for one in (rank, *peers)}
+        return bool(peers) and len(states) == 1
+
     def safety(self, ranks: set[int]) -> int | None:
         """Return the expert safety of these ranks. It is cached: it takes milliseconds, and is read very often."""
         if (placement := self.placement) is None:

@@ -9,7 +9,7 @@ counted in distinct ranks, because a second copy on the same rank is lost along 
 """
 
 from elastic_daemon.controller.placement.balance import balancedness
-from elastic_daemon.controller.placement.initial_placement import initial
+from elastic_daemon.controller.placement.initial_placement import initial, initial_light
 from elastic_daemon.controller.placement.model import (
     EMPTY,
     HostCopies,
@@ -53,6 +53,7 @@ __all__ = [
     "evenly_shared",
     "expert_safety",
     "initial",
+    "initial_light",
     "minimum_ranks",
     "missing",
     "rebalance",

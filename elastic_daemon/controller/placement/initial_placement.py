@@ -37,6 +37,17 @@ def initial(experts: int, layers: int, ranks: Sequence[int], slots: int, hosts: 
     return respread(placement, members, hosts=hosts).placement if hosts else placement
 
 
+def initial_light(experts: int, layers: int, ranks: Sequence[int], slots: int, rank: int, shards: int = 1) -> Placement:
+    """Return a placement in which each shard of `rank` holds two experts, as the startup checks require.
+
+    Its other slots repeat one of them, because empty ones would need cases of their own in kernels and checks. A
+    respread replaces duplicates first. Raise NotEnoughSlots unless the other ranks can hold every expert.
+    """
+    shard, slot = np.divmod(np.arange(slots), slots // shards)
+    own = np.tile((2 * shard + np.minimum(slot, 1)) % experts, (layers, 1))
+    return initial(experts, layers, [other for other in ranks if other != rank], slots).with_expert_maps({rank: own})
+
+
 def _interleave_by_node(members: Sequence[int], hosts: Hosts) -> list[int]:
     """Order the ranks round-robin by node, because neighbors are the first to share experts."""
     counts: Counter[str] = Counter()

@@ -28,6 +28,7 @@ class StartRank:
     members: tuple[int, ...]  # the planned group, which determines the rank's initial experts
     slots: int
     gpus: tuple[str, ...] = ()  # one UUID per TP shard; empty if the GPUs are unknown
+    is_light: bool = False  # it may read only a few experts, because its peers can send the rest
 
     @property
     def gpu(self) -> str | None:

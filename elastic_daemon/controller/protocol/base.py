@@ -17,6 +17,7 @@ class Layout:
 
     digest: str  # must be equal on all ranks
     kernels: str  # a readable description, with the names of the kernels and the device
+    shared_state: str = ""  # a digest of what the MoE layers keep outside their slots, and of the weight layout
 
 
 @dataclass(frozen=True)

@@ -36,6 +36,8 @@ class RankReady:
     `layers` is the number of MoE layers, `expert_map` the local expert map, and `gpu` its GPU's UUID (None on CPU).
     `layout` identifies its token format and weight layout, and is None if one process always holds all experts.
     `integrity_error` is why its integrity checks failed their self-test; it then never sends `RankChecked`.
+    `is_light` means that it has read only a few experts. It has read `checkpoint_bytes` in all, and `seconds` has the
+    duration of each phase of its start.
     """
 
     rank: int
@@ -45,6 +47,9 @@ class RankReady:
     gpu: str | None = None
     layout: Layout | None = None
     integrity_error: str | None = None
+    is_light: bool = False
+    checkpoint_bytes: int = 0
+    seconds: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -41,6 +41,8 @@ EPOCH_DEADLINES = (
     Deadline.DEPARTURE_CHECK,
 )
 
+UNCONFIRMED_LIGHT_START = "it must load all its experts, because its state outside them is not that of its peers"
+
 FENCE_RECHECK_S = 0.5
 """The interval for checking whether the group still needs the ranks that have not parked."""
 
@@ -81,13 +83,15 @@ class RecoveryCoordinator:
         if error := self._experts.check_expert_map(event.expert_map):
             return self.exclude_ranks({record.rank: error}, kill=True)
         self._experts.layouts[record.rank] = event.layout
-        if self._core.phase is not Phase.STARTING:  # at startup, the majority layout is not known yet
-            others = [other.rank for other in self._core.ranks.in_states(*MEMBER_STATES, RankState.STANDBY)]
-            if mismatches := self._experts.find_layout_mismatches([*others, record.rank]):
-                return self.exclude_ranks(mismatches, kill=True, dump_stacks=False)
+        others = [other.rank for other in self._core.ranks.in_states(*MEMBER_STATES, RankState.STANDBY)]
+        has_majority = self._core.phase is not Phase.STARTING
+        if has_majority and (mismatches := self._experts.find_layout_mismatches([*others, record.rank])):
+            return self.exclude_ranks(mismatches, kill=True, dump_stacks=False)
+        if event.is_light and not self._experts.shares_state(record.rank, others):
+            return self.exclude_ranks({record.rank: UNCONFIRMED_LIGHT_START}, kill=True, dump_stacks=False)
         self._experts.expert_maps[record.rank] = event.expert_map
         self._experts.damaged.pop(record.rank, None)  # of an earlier incarnation
-        self._capacity.on_standby(record, event.gpu)
+        self._capacity.on_standby(record, event)
 
     def form_initial_group(self) -> None:
         """Form the first group from all ranks, or from enough ranks if the others fail or take too long."""

@@ -58,7 +58,7 @@ def _run_tp_worker(model: ConfiguredModel, request: ForkRank, shard: int, fd: in
 
 def _make_rank_config(model: ConfiguredModel, request: ForkRank, **shard_fields: Any) -> Any:
     from elastic_daemon.vllm_compat.config.rank import build_rank_config
-    from elastic_daemon.vllm_compat.rank_plan import RankPlan
+    from elastic_daemon.vllm_compat.rank_plan import RankPlan, supports_light_start
 
     deployment, gpu, shard = model.deployment, 0, shard_fields.get("shard", 0)
     if deployment.ranks_per_gpu:
@@ -75,6 +75,7 @@ def _make_rank_config(model: ConfiguredModel, request: ForkRank, **shard_fields:
         shards=request.tp_size or deployment.tp_size,
         incarnation=request.incarnation,
         integrity_checks=model.integrity_checks,
+        is_light=request.is_light and supports_light_start(deployment.config),
         **shard_fields,
     )
     config = build_rank_config(deployment.config, plan)

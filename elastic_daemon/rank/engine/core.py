@@ -125,6 +125,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         counters: StreamCounters | None,
         host_copies_dir: str | None,
     ) -> None:
+        self._start_seconds: dict[str, float] = {}
+        self._phase_started_at = time.monotonic()
         self._addresses = addresses
         self._control = control
         self._fence = fence
@@ -197,10 +199,16 @@ class ElasticEngineCore(DPEngineCoreProc):
 
     def _initialize_kv_caches(self, vllm_config: VllmConfig) -> Any:
         """Report vLLM's profiling, compilation and warm-up to the watchdog as compilation."""
+        self._end_start_phase("weights")
         self._page.set_phase(Phase.COMPILING)
         cache = super()._initialize_kv_caches(vllm_config)
         self._page.set_phase(Phase.LOADING)
+        self._end_start_phase("warm_up")
         return cache
+
+    def _end_start_phase(self, name: str) -> None:
+        now = time.monotonic()
+        self._start_seconds[name], self._phase_started_at = round(now - self._phase_started_at, 3), now
 
     def preprocess_add_request(self, request: EngineCoreRequest) -> tuple[Request, int]:
         admitted, wave = super().preprocess_add_request(request)
@@ -425,7 +433,18 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._page.set_tp_worker_pids(self.worker.tp_workers.pids)
         gpu = get_device_uuid(self.worker.model_runner.device)
         self._wait_for_store()
-        ready = p.RankReady(*self._identity, len(expert_map), expert_map, gpu, layout, self.integrity.error)
+        self._end_start_phase("verify")
+        ready = p.RankReady(
+            *self._identity,
+            layers=len(expert_map),
+            expert_map=expert_map,
+            gpu=gpu,
+            layout=layout,
+            integrity_error=self.integrity.error,
+            is_light=self.plan.is_light,
+            checkpoint_bytes=self.worker.model_runner._loaded_models.checkpoint_bytes,
+            seconds=self._start_seconds,
+        )
         self._control.register(ready)
         self.park()
         self.run_busy_loop()

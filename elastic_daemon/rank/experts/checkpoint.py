@@ -19,6 +19,7 @@ from vllm.config import ModelConfig
 from vllm.config.load import LoadConfig
 
 from elastic_daemon.checkpoint.safetensors_io import Extent, read_safetensors_header, require_readable
+from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.expert_copies.files import as_bytes
 from elastic_daemon.vllm_compat.checkpoint.completeness import find_weights
@@ -69,11 +70,12 @@ class ExpertTensorIndex:
         # Ordered sets: a tensor is recorded once for each part of an expert that it holds.
         self._names: dict[tuple[int, int], dict[str, None]] = defaultdict(dict)
         self._current_name = ""
+        self._bytes: dict[str, int] = {}
 
     def track(self, weights: NamedTensors) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield `weights`, remembering which tensor is being loaded, and call `on_read` for each."""
         for name, tensor in weights:
-            self._current_name = name
+            self._current_name, self._bytes[name] = name, tensor.nbytes
             self._on_read()
             yield name, tensor
 
@@ -86,6 +88,12 @@ class ExpertTensorIndex:
 
     def count_experts_per_tensor(self) -> Counter[str]:
         return Counter(name for names in self._names.values() for name in names)
+
+    def count_read_bytes(self, expert_map: IntArray) -> int:
+        """Return the size of all but the experts that `expert_map` lacks. Tensors are mapped, so those stay unread."""
+        counts, held = self.count_experts_per_tensor(), [set(row) for row in expert_map.tolist()]
+        skipped = (names for (layer, expert), names in self._names.items() if expert not in held[layer])
+        return sum(self._bytes.values()) - sum(self._bytes[name] // counts[name] for names in skipped for name in names)
 
     def check_complete(self, layer_names: Sequence[str], num_experts: int) -> None:
         """Raise ConfigError unless all experts of each layer were recorded with the same number of tensors."""

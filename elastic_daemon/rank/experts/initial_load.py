@@ -20,7 +20,7 @@ from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 from vllm.model_executor.model_loader.utils import get_draft_load_config
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 
-from elastic_daemon.controller.placement import IntArray, Placement, initial
+from elastic_daemon.controller.placement import IntArray, Placement, initial, initial_light
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.patches import moe
 from elastic_daemon.patches.overrides import override_attrs
@@ -48,7 +48,7 @@ from elastic_daemon.rank.worker.invariant_layers import prepare_gpu_model
 from elastic_daemon.vllm_compat.config import multimodal
 from elastic_daemon.vllm_compat.config.batch_invariance import BATCH_INVARIANT_ENV
 from elastic_daemon.vllm_compat.error_messages import summarize_message
-from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+from elastic_daemon.vllm_compat.rank_plan import RankPlan, get_rank_plan
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 
 TRANSIENT_LOAD_ERRORS = (OSError, HFValidationError, SafetensorError)  # the files were readable at daemon startup
@@ -62,6 +62,7 @@ class LoadedModels:
     experts: MixtureOfExperts  # the MoE layers of all models
     placement: Placement  # of the group that this rank was planned for
     slots: ExpertSlots
+    checkpoint_bytes: int  # that all shards of the rank have read
 
 
 @contextlib.contextmanager
@@ -85,17 +86,18 @@ def _wrap_model_errors() -> Iterator[None]:
 def load_target_model(config: VllmConfig) -> LoadedModels:
     """Load the model so that its experts can be moved and reloaded one by one. Raises ConfigError if it cannot."""
     slots = ExpertSlots()
-    model, experts, placement = _load_model(config, config.model_config, config.load_config, slots)
+    model, experts, placement, read = _load_model(config, config.model_config, config.load_config, slots)
     assert experts is not None
-    return LoadedModels((model,), experts, placement, slots)
+    return LoadedModels((model,), experts, placement, slots, read)
 
 
 def load_draft_model(config: VllmConfig, model_config: ModelConfig, prefix: str, loaded: LoadedModels) -> LoadedModels:
     """Add the draft model to `loaded`. Its MoE layers, if any, follow the target model's. Raises ConfigError."""
     layers = loaded.experts.moe_layers
     load_config = get_draft_load_config(config)
-    model, experts, placement = _load_model(config, model_config, load_config, loaded.slots, layers, prefix)
-    loaded = replace(loaded, models=(*loaded.models, model))
+    model, experts, placement, read = _load_model(config, model_config, load_config, loaded.slots, layers, prefix)
+    read = 0 if model_config.model == config.model_config.model else read  # a shared checkpoint is counted once
+    loaded = replace(loaded, models=(*loaded.models, model), checkpoint_bytes=loaded.checkpoint_bytes + read)
     if experts is None:
         return loaded
     return replace(loaded, experts=GenericMixtureOfExperts([*layers, *experts.moe_layers]), placement=placement)
@@ -108,8 +110,8 @@ def _load_model(
     slots: ExpertSlots,
     prior_layers: Sequence[MoERunner] = (),
     prefix: str = "",
-) -> tuple[torch.nn.Module, MixtureOfExperts | None, Placement]:
-    """Return the model, its MoE layers (None for a dense draft model), and the placement including `prior_layers`."""
+) -> tuple[torch.nn.Module, MixtureOfExperts | None, Placement, int]:
+    """Return the model, its MoE layers if any, the placement including `prior_layers`, and the bytes read."""
     plan = get_rank_plan(config)
     loader_class: Any = type(get_model_loader(load_config))
     if not issubclass(loader_class, DefaultModelLoader):
@@ -126,7 +128,7 @@ def _load_model(
             experts = get_moe_model(model) if find_moe_layers(model) or not prior_layers else None
             layers = get_routed_experts(experts) if experts is not None else []
             num_experts = _get_num_experts(experts, prior_layers)
-            placement = initial(num_experts, len(prior_layers) + len(layers), plan.members, plan.slots)
+            placement = _plan_placement(plan, num_experts, len(prior_layers) + len(layers))
             first = plan.shard * plan.slots_per_shard
             expert_map = placement.expert_maps[plan.rank][len(prior_layers) :, first : first + plan.slots_per_shard]
             with record_activation_scales(layers) as scales, contextlib.ExitStack() as stack:
@@ -154,7 +156,13 @@ def _load_model(
         checkpoint = CheckpointExpertReader(model_config, load_config, index)
         slots.add_model(model, experts.moe_layers, model_config.dtype, checkpoint, scales)
         _fill_duplicate_slots(slots, expert_map, len(prior_layers))
-    return model, experts, placement
+    return model, experts, placement, index.count_read_bytes(placement.expert_maps[plan.rank][len(prior_layers) :])
+
+
+def _plan_placement(plan: RankPlan, num_experts: int, num_layers: int) -> Placement:
+    if plan.is_light:
+        return initial_light(num_experts, num_layers, plan.members, plan.slots, plan.rank, plan.shards)
+    return initial(num_experts, num_layers, plan.members, plan.slots)
 
 
 def _invert(row: IntArray) -> dict[int, int]:

@@ -287,13 +287,27 @@ class ExpertSlots:
         The description names every input of the digest, so comparing two of them shows the difference.
         """
         exchanges = [describe_exchange_format(layer) for layer in self._layers]
-        weights = [f"weights in layout {self._weights_digest()}"] if include_weights else []
+        weights_digest = self._weights_digest()
+        weights = [f"weights in layout {weights_digest}"] if include_weights else []
         digest = hashlib.sha256(repr((exchanges, weights)).encode())
         kernels = [layer.quant_method.moe_kernel.fused_experts for layer in self._layers]
         names = " and ".join(dict.fromkeys(type(kernel).__name__ for kernel in kernels))
         device = torch.cuda.get_device_name(self.device) if self.device.type == "cuda" else self.device.type
         traits = ", ".join([*dict.fromkeys(exchanges), *weights])
-        return Layout(digest.hexdigest(), f"{names} on {device} ({traits})")
+        return Layout(digest.hexdigest(), f"{names} on {device} ({traits})", weights_digest + self._state_digest())
+
+    def _state_digest(self) -> str:
+        """Hash the values that a layer keeps for all its experts, such as activation scales and a router's bias.
+
+        Some have an entry for each physical expert, so only the distinct values count. Integers are rank-specific maps.
+        """
+        state = {}
+        for index, layer in enumerate(self._layers):
+            in_slots = {weights.data_ptr() for weights in self._cached_params(index).values()}
+            for name, tensor in (*layer.named_parameters(), *layer.named_buffers()):
+                if tensor.is_floating_point() and tensor.numel() and tensor.data_ptr() not in in_slots:
+                    state[f"{index}.{name}"] = tensor.detach().float().unique()
+        return _hash_weights(state)[:16]
 
     def _weights_digest(self) -> str:
         """Hash a fresh load of expert 0 in one layer of each kind.

@@ -163,13 +163,14 @@ class TPDriverWorker(ElasticWorker):
         """Return the common layout. Raise ConfigError if the shards could not exchange tokens or experts."""
         self.tp_workers.start_call("get_layout")
         own = self.shard_layout
-        for other in self.tp_workers.collect_results():
+        others = self.tp_workers.collect_results()
+        for other in others:
             if own is not None and other.digest != own.digest:
                 raise ConfigError(
                     f"the shards of this rank use incompatible expert kernels ({own.kernels} and {other.kernels}). "
                     "Give the rank GPUs of one type"
                 )
-        return own
+        return own and replace(own, shared_state=" ".join(layout.shared_state for layout in (own, *others)))
 
     def find_wrong_slots(self, chunk: int) -> list[SlotAssignment] | None:
         self.tp_workers.start_call("find_wrong_slots", chunk)

@@ -51,6 +51,8 @@ def test_restart_waits_until_the_survivors_serve():
     shell.fenced(0, 2, 3)
     assert not of(p.StartRank, shell.tick())
     shell.regrouped(0, 2, 3)
+    assert not of(p.StartRank, shell.tick())
+    shell.synced()
     assert [start.rank for start in of(p.StartRank, shell.tick())] == [1]
 
 

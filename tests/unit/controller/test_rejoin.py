@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.rank_starts import RestartBackoff
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.placement import initial_light
 from elastic_daemon.controller.state import Phase
 from tests.support.messages import numbers_in
-from tests.unit.controller.driver import POLICY, RESTORING, Shell, degraded, of, published
+from tests.unit.controller.driver import LAYERS, POLICY, RESTORING, Shell, degraded, of, published
 
 
 def test_lost_rank_is_restarted_and_joins() -> None:
@@ -114,7 +119,7 @@ def test_other_start_failures_are_retried_indefinitely() -> None:
         assert of(p.StartRank, shell.tick())
         delays.append(shell.now - lost)
         shell.exited(2)
-    assert delays == [1.0, 2.0, 4.0, 8.0, 10.0, 16.0, 30.0, 30.0, 30.0, 30.0]
+    assert delays == pytest.approx([0.05, 2.0, 4.0, 8.0, 10.0, 16.0, 30.0, 30.0, 30.0, 30.0])
     assert numbers_in(shell.controller.reason) == [2, 10, 9], "rank 2, 10 attempts, signal 9"
     assert "retry" in shell.controller.reason
     assert shell.settle().controller.status is Status.OK
@@ -144,7 +149,7 @@ def test_frequent_losses_delay_the_next_start() -> None:
         assert at is not None
         delays.append(at - loss)
         backoff.on_served(1)
-    assert delays == [1.0, 2.0, 4.0, 8.0]
+    assert delays == [0.0, 2.0, 4.0, 8.0]
     later = backoff.record_loss(1, 1000.0, had_served=True)
     assert later == 1000.0 + delays[0], "old losses are forgotten"
 
@@ -155,3 +160,46 @@ def test_only_a_device_error_ends_the_retries() -> None:
         assert backoff.record_loss(1, 0.0, had_served=False, device_error=True) is not None
     assert backoff.record_loss(1, 0.0, had_served=False, device_error=True) is None
     assert backoff.record_loss(1, 0.0, had_served=False) is not None, "other errors are still retried"
+
+
+def light_ready(shell: Shell, rank: int, shared_state: str) -> list[p.Action]:
+    start = shell.start_of(rank)
+    shell.expert_maps[rank] = initial_light(POLICY.experts, LAYERS, start.members, POLICY.slots, rank).expert_maps[rank]
+    layout = p.Layout("same", "kernels", shared_state)
+    return shell.send(p.RankReady(*shell.identity(rank), LAYERS, shell.expert_map(rank), layout=layout, is_light=True))
+
+
+def restarting_light() -> Shell:
+    shell = Shell(replace(RESTORING, respread=True))
+    layout = p.Layout("same", "kernels", "scales")
+    shell.send(
+        *(p.RankReady(*shell.identity(rank), LAYERS, shell.expert_map(rank), layout=layout) for rank in range(4))
+    )
+    shell.regrouped(0, 1, 2, 3)
+    shell.send(p.FrontendReady())
+    assert not any(start.is_light for start in of(p.StartRank, shell.actions)), "the first group has no peers"
+    shell.exited(2)
+    lost_at = shell.now
+    (start,) = of(p.StartRank, shell.recover(0, 1, 3).tick())
+    assert start.is_light and shell.now - lost_at < 0.1
+    return shell
+
+
+def test_light_rank_is_filled_from_its_peers() -> None:
+    light_ready(shell := restarting_light(), 2, "scales")
+    shell.settle()
+    assert not any(regroup.loads for regroup in of(p.Regroup, shell.actions) if regroup.rank == 2)
+    assert all(len(set(layer)) == POLICY.slots for layer in shell.expert_map(2))
+
+
+@pytest.mark.parametrize(("state", "lost"), [("other scales", ()), ("scales", (0, 1, 3))])
+def test_light_rank_starts_again_in_full_unless_its_peers_confirm_its_state(state, lost) -> None:
+    (shell := restarting_light()).exited(*lost)
+    assert [kill.rank for kill in of(p.KillRank, light_ready(shell, 2, state))] == [2]
+    shell.settle()
+    assert not shell.start_of(2).is_light and shell.controller.status is Status.OK
+
+
+def test_rank_starts_in_full_without_respreads() -> None:
+    (start,) = of(p.StartRank, degraded().tick())
+    assert not start.is_light

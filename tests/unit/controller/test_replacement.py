@@ -328,7 +328,7 @@ def test_crash_backoff_grows_without_barring_the_gpu():
     delays, gpus = zip(*(crash(shell, 2) for _ in range(11)), strict=True)
     assert delays == pytest.approx([1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300])
     assert set(gpus) == {C} and not of(p.StoreBarred, shell.actions)
-    assert crash(shell, 2, by_device=False)[0] == pytest.approx(1), "a kill does not count as a crash"
+    assert crash(shell, 2, by_device=False)[0] < 0.1, "a kill does not count as a crash"
     shell.failed(2)
     shell.recover(0, 1, 3).command(p.RankOperation.RELEASE, 2)
     assert crash(shell.settle(), 2)[0] == pytest.approx(1), "a release resets the crash count"
@@ -340,7 +340,7 @@ def test_no_crash_backoff_for_kills_or_needed_ranks(ranks, by_device):
     for _ in range(5):
         shell.now += 2 * RESTORING.restart_window_s
         delay_s, gpu = crash(shell, 1, by_device)
-        assert delay_s == pytest.approx(RESTORING.restart_backoff_s)
+        assert delay_s < 0.1
         assert by_device or gpu == B
 
 

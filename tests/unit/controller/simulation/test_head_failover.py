@@ -21,7 +21,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, GpuPool, node_of
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
-from elastic_daemon.controller.membership import Status
+from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.nodes import roster as r
 from elastic_daemon.controller.nodes.admission import Admission, JoinRequirements
 from elastic_daemon.controller.nodes.head_failover import Follower, HeadInfo, ReplicatedState, is_deposed, make_portable
@@ -172,7 +172,9 @@ class Head:
         for action in self.roster.barrier.release():
             node = next((node.name for node in self.roster.workers for i in node.ranks if i[0] == action.rank), None)
             if isinstance(action, p.Fence) and self.alive:
-                agents = (self.connections[node.name].agent for node in self.roster.workers if node.ranks)
+                starting = {one.identity for one in self.controller.core.ranks.in_states(RankState.STARTING)}
+                nodes = (node for node in self.roster.workers if set(node.ranks) - starting)
+                agents = (self.connections[node.name].agent for node in nodes)
                 assert all(agent.fence_word >= action.epoch for agent in agents if agent.head is self), "too early"
             self.send(node, action)
 

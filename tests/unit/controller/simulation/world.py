@@ -18,7 +18,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.experts.respread import plan_respread
-from elastic_daemon.controller.placement import EMPTY, Placement, initial, slots_per_rank
+from elastic_daemon.controller.placement import EMPTY, Placement, initial, initial_light, slots_per_rank
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
 from tests.unit.controller.simulation.failover import Supervisors
@@ -254,20 +254,25 @@ class World(InvariantChecker):
         others = {gpu for other in self.processes.values() if other.identity not in self.dead for gpu in other.gpus}
         assert others.isdisjoint(gpus), f"starts on {gpus}, which another rank uses"
         plan = first_placement(self.policy.experts, self.layers, action.members, action.slots)
+        if action.is_light:
+            plan = initial_light(self.policy.experts, self.layers, action.members, action.slots, action.rank)
         process = Process(action.rank, action.incarnation, plan.expert_maps[action.rank].tolist(), gpus=gpus)
         self.processes[action.rank] = process
         self.faults.trigger_trap("StartRank", process)
         if self.should_fail(5):
             self.later(self.rng.uniform(0.0, 0.5), self.kill, process, "died while starting")
-        self.later(self.rng.uniform(0.1, 0.6), self.on_constructed, process)
+        self.later(self.rng.uniform(0.1, 0.6), self.on_constructed, process, action.is_light)
 
-    def on_constructed(self, process: Process) -> None:
+    def on_constructed(self, process: Process, is_light: bool) -> None:
         if process.works and (failure := self.faults.start_failure(process)) is not None:
             process.mode = "faulted"
             self.send(process, failure)
         elif process.works:
             process.mode, process.built = "parked", True
-            self.send(process, p.RankReady(*process.identity, self.layers, process.frozen_expert_map, process.gpu))
+            ready = p.RankReady(
+                *process.identity, self.layers, process.frozen_expert_map, process.gpu, is_light=is_light
+            )
+            self.send(process, ready)
 
     def receive(self, process: Process, action: p.RankAction) -> None:
         match action:
