@@ -9,12 +9,14 @@ import sys
 import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from bench.gpu_drill import scenarios
 from bench.gpu_drill.results import PartResult
 from bench.gpu_drill.session import DaemonSession, DrillConfig
 from bench.lib.cli import log_progress
+from bench.lib.deployment import kill_rank
 from bench.lib.group_changes import ChangeKind
 from bench.lib.report import at_least
 from elastic_daemon.errors import ElasticError
@@ -31,10 +33,9 @@ async def run_sources(session: DaemonSession, result: PartResult, trials: int) -
     async with scenarios.checked_load(session, result) as deployment:
         for rank, source in zip(scenarios.pick_victims(session, 2 * trials), SOURCES * trials, strict=True):
             await session.wait_for_host_copies()
-            if source == "checkpoint":
-                session.delete_host_copies()
             new_loads = session.follow_log("experts_loaded")
-            trial = await scenarios.kill_rank(session, deployment, rank)
+            change = await deployment.fail_rank(rank, partial(_kill, session, rank, source), f"SIGKILL of rank {rank}")
+            trial = deployment.summarize_trial(rank, change)
             size, speed = aggregate_bandwidth(new_loads(), source, config.effective_ranks_per_gpu)
             result.trials.append({**trial, "source": source, "bytes": size, "gb_per_s": speed})
             log_progress(f"  rank {rank}: {size / 1e9:.2f} GB from {source} at {speed:.1f} GB/s")
@@ -46,6 +47,12 @@ async def run_sources(session: DaemonSession, result: PartResult, trials: int) -
         speeds = result.figures[f"GB/s of a GPU from {source}"] = [kill["gb_per_s"] for kill in kills]
         _add_targets(result, source, min(kill["bytes"] for kill in kills), min(speeds), bandwidths)
     _check_peer_transfers(config, result, new_moves(), bandwidths)
+
+
+async def _kill(session: DaemonSession, rank: int, source: str) -> float:
+    if source == "checkpoint":  # only now, or the daemon could store new ones first
+        session.delete_host_copies()
+    return await kill_rank(session.daemon, rank)
 
 
 async def run_peers(session: DaemonSession, result: PartResult, trials: int) -> None:
