@@ -78,7 +78,7 @@ class _HeadBuffer:
     def _flush(self, body: bytes = b"") -> None:
         head, self._head, self._cycle.transport = self._head, b"", self._transport
         if (head or body) and not self._transport.is_closing():
-            self._transport.writelines((head, body))
+            self._transport.write(head + body)
 
 
 class FlushingTlsTransport:
