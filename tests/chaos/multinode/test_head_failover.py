@@ -43,9 +43,11 @@ class Deployment(contextlib.ExitStack):
         self.free_ports = iter(range(first + 2, first + 8))
         self.agents = []
 
-    def start_agents(self, head: str, env=None, warm: bool = True) -> None:
+    def start_agents(self, head: str, env=None, warm: bool = True, client_port: int | None = None) -> None:
+        """The first agent gets `client_port`."""
         for name, port in self.health_ports.items():
             command = ("agent", head, "--name", name, "--ranks", "2", "--health-port", str(port))
+            command += ("--ports", str(client_port)) if client_port and not self.agents else ()
             self.agents.append(agent := Agent(self.directory, self.key, name, head, env, *command, warm=warm))
             self.callback(agent.process.kill)
 
@@ -119,6 +121,22 @@ def test_a_new_head_adopts_the_ranks_until_the_head_timeout(socket_dir):
         crash_during_a_stream(second)
         wait_until_gone(pids.values())
         assert deployment.probe("livez") == {200}
+        deployment.assert_no_agent_errors()
+
+
+@pytest.mark.ci
+def test_streams_on_a_workers_port_continue_on_the_next_head(socket_dir):
+    def replace_head():
+        signal_all(first, signal.SIGKILL)
+        first.process.wait(20)
+        deployment.start_head("b", port, "--host", "0.0.0.0")
+
+    with Deployment(socket_dir) as deployment:
+        port, client_port = next(deployment.free_ports), next(deployment.free_ports)
+        deployment.start_agents(f"127.0.0.1:{port}", client_port=client_port)
+        first = deployment.start_head("a", port, "--host", "0.0.0.0").__enter__()
+        wait_until(lambda: "clients_admitted" in deployment.agents[0].log.read_text(), 60, "the worker serves clients")
+        assert_correct_output(SimpleNamespace(url=f"http://127.0.0.1:{client_port}"), during=replace_head)
         deployment.assert_no_agent_errors()
 
 
