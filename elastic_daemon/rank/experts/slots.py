@@ -281,20 +281,22 @@ class ExpertSlots:
             firsts.setdefault(self.get_layer_kind(index), index)
         return list(firsts.values())
 
-    def get_layout(self, *, include_weights: bool = True) -> Layout:
+    def get_layout(self, *, include_weights: bool = True, include_state: bool = False) -> Layout:
         """Return what all ranks must share: the token exchange format and, if experts can move, the weight layout.
 
-        The description names every input of the digest, so comparing two of them shows the difference.
+        The description names every input of the digest, so comparing two of them shows the difference. The state is
+        what a light start must reproduce.
         """
         exchanges = [describe_exchange_format(layer) for layer in self._layers]
-        weights_digest = self._weights_digest()
+        weights_digest = self._weights_digest() if include_weights or include_state else ""
         weights = [f"weights in layout {weights_digest}"] if include_weights else []
         digest = hashlib.sha256(repr((exchanges, weights)).encode())
         kernels = [layer.quant_method.moe_kernel.fused_experts for layer in self._layers]
         names = " and ".join(dict.fromkeys(type(kernel).__name__ for kernel in kernels))
         device = torch.cuda.get_device_name(self.device) if self.device.type == "cuda" else self.device.type
         traits = ", ".join([*dict.fromkeys(exchanges), *weights])
-        return Layout(digest.hexdigest(), f"{names} on {device} ({traits})", weights_digest + self._state_digest())
+        shared_state = weights_digest + self._state_digest() if include_state else ""
+        return Layout(digest.hexdigest(), f"{names} on {device} ({traits})", shared_state)
 
     def _state_digest(self) -> str:
         """Hash the values that a layer keeps for all its experts, such as activation scales and a router's bias.

@@ -61,7 +61,7 @@ from elastic_daemon.rank.worker.abort_cleanup import ModelStepState
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.cuda_graphs import piecewise_graphs_have_collectives
-from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan, supports_light_start
 from elastic_daemon.vllm_compat.request_logging import enable_info_logging, get_requested_loggers
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 from elastic_daemon.wire.rank_messages import Rendezvous
@@ -355,7 +355,7 @@ class ElasticWorker:
         experts_move = get_rank_plan(self.vllm_config).slots != self.vllm_config.model_config.get_num_experts()
         slots: ExpertSlots = self.model_runner.expert_slots
         with set_current_vllm_config(self.vllm_config):
-            return slots.get_layout(include_weights=experts_move)
+            return slots.get_layout(include_weights=experts_move, include_state=supports_light_start(self.vllm_config))
 
     def find_wrong_slots(self, chunk: int) -> list[SlotAssignment] | None:
         """Return the slots of a chunk that do not hold their expert's weights, or None after the last chunk."""

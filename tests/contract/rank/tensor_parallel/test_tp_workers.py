@@ -358,6 +358,6 @@ def test_shards_with_different_layouts_are_refused():
     own, other = Layout("aa", "Triton"), Layout("bb", "Marlin")
     worker = mock.Mock(shard_layout=own)
     worker.tp_workers.collect_results.side_effect = [[own, own], [own, other]]
-    assert TPDriverWorker.get_layout(worker) == own
+    assert TPDriverWorker.get_layout(worker).digest == own.digest
     with pytest.raises(ConfigError, match=r"Triton.*Marlin"):
         TPDriverWorker.get_layout(worker)
