@@ -24,6 +24,12 @@ def assert_answers(cluster: Cluster, tasks: Sequence[Stream], **how: object) -> 
     assert_same(run_streams(cluster, [task.prompt for task in tasks], OUTPUT_TOKENS, in_order=True, **how), tasks)
 
 
+def wait_until_blocks_are_trusted(cluster: Cluster) -> None:
+    """The loss of rank 1 drops what no whole check has followed, and a pass may have begun earlier."""
+    for rank in (1, 1, 1, 0, 2):
+        wait_for_check(cluster, rank)
+
+
 @pytest.mark.ci
 def test_rank_dies_while_others_load_offloaded_blocks(socket_dir: Path) -> None:
     tasks = long_tasks(24)
@@ -31,8 +37,7 @@ def test_rank_dies_while_others_load_offloaded_blocks(socket_dir: Path) -> None:
     with Cluster(socket_dir / "run", "--data-parallel-size", "3", *CACHE, "--kv-offloading-size", "0.1") as cluster:
         assert_answers(cluster, first)
         assert_answers(cluster, second)
-        for rank in (1, 1, 1, 0, 2):  # a loss drops what no whole check has followed, and a pass may have begun earlier
-            wait_for_check(cluster, rank)
+        wait_until_blocks_are_trusted(cluster)
         before = external_cache_hits(cluster.url)
         assert_answers(cluster, first, during=lambda: cluster.kill(1))
         assert external_cache_hits(cluster.url) > before
@@ -59,6 +64,7 @@ def test_offloading_with_speculative_decoding(drafting: dict[str, object], cache
     with Cluster(socket_dir / "run", *options) as cluster:
         assert_answers(cluster, first)
         assert_answers(cluster, second)
+        wait_until_blocks_are_trusted(cluster)
         assert_answers(cluster, first, during=lambda: cluster.kill(1))
         assert_answers(cluster, second)
         assert external_cache_hits(cluster.url) > 0

@@ -42,7 +42,7 @@ def test_host_copies_are_dropped_to_make_memory_for_a_returning_rank(model):
         with starting as cluster:
             undisturbed = run_streams(cluster, PROMPTS[:2], 8)
             cluster.wait_for(lambda: copies(cluster) == ALL // 2, 60)
-            group.limit(int(group.unreclaimable_bytes / 0.85))
+            group.limit(int(group.unreclaimable_bytes / 0.8))  # with room for the buffer through which a rank is filled
 
             cluster.kill(2)
             cluster.wait_for(lambda: copies(cluster) == ALL, 60)
