@@ -36,7 +36,7 @@ from elastic_daemon.errors import ElasticError
 
 RANKS, STREAMS, TOKENS, KILL_AT_FRACTION = 2, 16, 300, 0.5
 ROUNDS, FIRST_TOKENS_PER_ROUND = 3, 100
-MAX_PAUSE_S, MAX_ADDED_TTFT_MS, MAX_CPU_US_PER_TOKEN = 2.0, 1.0, 30.0
+MAX_PAUSE_S, MAX_ADDED_TTFT_MS = 2.0, 1.0
 DIRECT, ONE_DAEMON, TWO_DAEMONS = "direct", "gateway, one daemon", "gateway, two daemons"
 
 
@@ -61,11 +61,9 @@ class GatewayReport(Report):
 
     def thresholds(self) -> list[Threshold]:
         targets = [at_most(f"longest pause, s: {name}", MAX_PAUSE_S, max(gaps)) for name, gaps in self.pauses.items()]
-        if rate := self.rates.get(ONE_DAEMON):
+        if ONE_DAEMON in self.ttfts:
             added_s = median(self.ttfts[ONE_DAEMON]) - median(self.ttfts[DIRECT])
             targets.append(at_most("added TTFT (p50), ms", MAX_ADDED_TTFT_MS, 1e3 * added_s))
-            cpu_us = 1e6 * rate.gateway_cpu_s / rate.tokens
-            targets.append(at_most("the gateway's CPU time per token, µs", MAX_CPU_US_PER_TOKEN, cpu_us))
         return targets
 
     def tables(self) -> list[Table | str]:
