@@ -64,6 +64,7 @@ def test_kv_cache_initialization_is_reported_as_compiling(monkeypatch: pytest.Mo
     monkeypatch.setattr(EngineCore, "_initialize_kv_caches", lambda *_: during.extend(phases) or "a cache")
     core = object.__new__(ElasticEngineCore)
     core._page = SimpleNamespace(set_phase=phases.append)  # type: ignore[assignment]
+    core._start_seconds, core._phase_started_at = {}, 0.0
     assert core._initialize_kv_caches(None) == "a cache"  # type: ignore[arg-type]
     assert (during, phases) == ([Phase.COMPILING], [Phase.COMPILING, Phase.LOADING])
 
