@@ -136,7 +136,8 @@ async def run_cycle(report: ChatReport, daemon: DaemonHandle, args: argparse.Nam
     ranks = args.ranks
     await wait_until_serving(daemon, ranks)
     async with http_client(daemon.url, TIMEOUT_S) as http:
-        reference = {prompt: await chat(http, prompt, args.tokens) for prompt in PROMPTS[: args.clients]}
+        streams = await asyncio.gather(*(chat(http, prompt, args.tokens) for prompt in PROMPTS[: args.clients]))
+    reference = {stream.prompt: stream for stream in streams}
 
     async def request(path: str, body: dict[str, Any], active: int) -> None:
         response = await daemon.post(path, body, TIMEOUT_S)
