@@ -35,7 +35,9 @@ from elastic_daemon.errors import ElasticError
 SHAPE = ModelShape(layers=1, hidden=64, experts=8, chosen=2, expert=32, heads=2, kv_heads=2, head=32, vocabulary=4096)
 RANKS, SLIDING_WINDOW, SHORT_CONTEXT = 2, 128, 256
 TOKENS = 8192  # more than a stream receives during a trial
-MAX_JOIN_GAP_RATIO = 2.0
+MAX_GAP_RATIOS = {"stayed_s": 3.0, "moved_s": 3.0, "join_s": 2.0}
+"""To the maximum ITL without a fault."""
+COLUMNS = {"stayed_s": "loss, surviving rank", "moved_s": "loss, replayed", "join_s": "join"}
 
 
 @dataclass(frozen=True)
@@ -61,13 +63,18 @@ class LongContextReport(Report):
         return sorted({trial.context for trial in self.trials})
 
     def thresholds(self) -> list[Threshold]:
-        ratios = [self.median_gap(n, "join_s") / self.median_gap(n, "undisturbed_s") for n in self.contexts]
-        return [at_most("pause at a join / baseline", MAX_JOIN_GAP_RATIO, max(ratios, default=None))]
+        def worst_ratio(name: str) -> float | None:
+            ratios = (self.median_gap(n, name) / self.median_gap(n, "undisturbed_s") for n in self.contexts)
+            return max(ratios, default=None)
+
+        return [
+            at_most(f"{COLUMNS[name]} / baseline", most, worst_ratio(name)) for name, most in MAX_GAP_RATIOS.items()
+        ]
 
     def tables(self) -> list[Table | str]:
-        table = make_table("max ITL, ms", "baseline", "loss, surviving rank", "loss, replayed", "join")
+        table = make_table("max ITL, ms", "baseline", *COLUMNS.values())
         for context in self.contexts:
-            gaps = (self.median_gap(context, name) for name in ("undisturbed_s", "stayed_s", "moved_s", "join_s"))
+            gaps = (self.median_gap(context, name) for name in ("undisturbed_s", *COLUMNS))
             table.add_row(f"contexts of {context}", *(f"{1e3 * seconds:.0f}" for seconds in gaps))
         return [table]
 

@@ -35,6 +35,7 @@ from elastic_daemon.node.network import RdmaPortMonitor
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import HostProcessGroup, find_peer_lost
 from elastic_daemon.rank.distributed.store_client import StoreClient
+from elastic_daemon.rank.engine.block_hashes import can_replace_hashes, make_block_hasher
 from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks, open_host_copies
 from elastic_daemon.rank.engine.grammar_isolation import isolate_grammars
 from elastic_daemon.rank.engine.outputs import OutputSender
@@ -110,6 +111,7 @@ class ElasticEngineCore(DPEngineCoreProc):
 
     scheduler: ElasticScheduler
     engines_running: bool
+    request_block_hasher: Callable[[Request], list[bytes]] | None
     _kv_pool: PoolConnector | None = None
     integrity = NullIntegrityMonitor()
 
@@ -161,6 +163,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         self.worker = get_driver_worker(self.model_executor)
         if isinstance(self.scheduler.connector, PoolConnector):
             self._kv_pool = self.scheduler.connector
+        if self.request_block_hasher and self.scheduler.connector is self._kv_pool and can_replace_hashes(config):
+            self.request_block_hasher = make_block_hasher(self.scheduler.kv_cache_manager.block_pool.hash_block_size)
         self.worker.stream_counters = counters
         self.worker.model_runner.expert_slots.on_progress = self.plan.on_progress
         if isinstance(self.worker, TPDriverWorker):
