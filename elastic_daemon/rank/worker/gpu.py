@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -25,6 +27,7 @@ from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverWorker
 from elastic_daemon.rank.worker.abort_cleanup import KVBlockSanitizer
 from elastic_daemon.rank.worker.base import ElasticModelRunner, ElasticWorker, single_process_config
+from elastic_daemon.rank.worker.compile_lock import compile_lock
 from elastic_daemon.rank.worker.workspace import ElasticWorkspace, StepMemoryPeak
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
@@ -70,8 +73,14 @@ class ElasticGPUWorker(ElasticWorker, Worker):
 
     def determine_available_memory(self) -> int:
         self._nccl_warmup_abort.wait(NCCL_WARMUP_RELEASE_TIMEOUT_S)  # otherwise its memory would count as the model's
-        with ElasticWorker.warmup_mode(self):
+        with ElasticWorker.warmup_mode(self), self._lock_compile_cache():  # the profiling run compiles the model
             return int(super().determine_available_memory())
+
+    def _lock_compile_cache(self) -> contextlib.AbstractContextManager[None]:
+        plan, config = get_rank_plan(self.vllm_config), self.vllm_config
+        if plan.shards > 1 or not config.compilation_config.mode:
+            return contextlib.nullcontext()
+        return compile_lock(Path(envs.VLLM_CACHE_ROOT), config.model_config.model, plan.position, plan.on_progress)
 
     def initialize_from_config(self, kv_cache_config: Any) -> None:
         super().initialize_from_config(kv_cache_config)
