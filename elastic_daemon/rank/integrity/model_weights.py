@@ -7,6 +7,7 @@ raise false alarms, so of these only tensors with the name of a constant count.
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -134,9 +135,15 @@ class ModelWeightChecker(WeightChecker):
         if lora_manager is not None and (stacked := {name: t for name, t in iter_lora_slots(modules) if t.numel()}):
             self.add(adapters := AdapterReferences(stacked))
             lora_manager.observe_activations(adapters.on_activated)
-        self._known.save()
         if self.unchecked:
             log.warning("weights_unchecked", count=len(self.unchecked), first=min(self.unchecked))
+
+    @contextlib.contextmanager
+    def proving(self) -> Iterator[None]:
+        """Pass the references on to later ranks, unless the self-test fails."""
+        with super().proving():
+            yield
+        self._known.save()
 
     def find_damage(self, slots: Iterable[tuple[int, int]] | None = None) -> Damage | None:
         if (damage := super().find_damage(slots)) is not None and any(

@@ -46,7 +46,9 @@ class PackedPiece:
     def __init__(self, name: str, matrix: PackedMatrix, start: int, count: int, known: dict[str, torch.Tensor]) -> None:
         self.name, self._matrix, self._start, self._count = name, matrix, start, count
         self.nbytes = count * _estimate_row_cost(matrix)  # of a tensor that takes as long to check
-        if (key := f"{name} {matrix.rows}x{matrix.columns} {start} {count}") not in known:
+        key = f"{name} {matrix.rows}x{matrix.columns} {start} {count}"
+        self.is_proven = key in known  # by the self-test of an earlier rank
+        if not self.is_proven:
             known[key] = self.compute()
         self.reference = known[key]
 

@@ -24,6 +24,12 @@ class WeightsNotRestored(StartError):
 
 def prove_checks(weights: WeightChecker, audit: ArithmeticAudit, device: torch.device, slice_bytes: int) -> None:
     """Raise unless intact weights raise no alarm and a flipped bit does, in a rolling check and in a confirmation."""
+    with weights.proving():
+        _prove_silence(weights, audit, device, slice_bytes)
+        _prove_alarm(weights, device)
+
+
+def _prove_silence(weights: WeightChecker, audit: ArithmeticAudit, device: torch.device, slice_bytes: int) -> None:
     audit.start()
     while weights.start_next(slice_bytes):
         pass
@@ -33,6 +39,8 @@ def prove_checks(weights: WeightChecker, audit: ArithmeticAudit, device: torch.d
     if (result := audit.poll()) is None or not audits_agree(result, audit.run()):
         raise SelfTestFailed("the results of the audit are not repeatable")
 
+
+def _prove_alarm(weights: WeightChecker, device: torch.device) -> None:
     with _flipped_bit(weights.first_piece.content):
         weights.start_next(1)
         is_noticed = _wait_for_results(weights, device).mismatch

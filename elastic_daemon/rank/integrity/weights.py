@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from typing import NamedTuple
@@ -92,6 +93,17 @@ class WeightChecker:
         piece = self._entries[0].piece
         assert isinstance(piece, Piece)
         return piece
+
+    @contextlib.contextmanager
+    def proving(self) -> Iterator[None]:
+        """Leave out the pieces that an earlier rank's self-test has proven. Rolling checks still read them."""
+        entries = self._entries
+        self._entries = [one for one in entries if not (isinstance(one.piece, PackedPiece) and one.piece.is_proven)]
+        try:
+            yield
+        finally:
+            self._entries = entries
+            self.restart_pass()
 
     def start_next(self, max_bytes: int) -> int:
         """Queue the next pieces of the pass, at least one, and return their size; 0 if all are queued. Never waits."""

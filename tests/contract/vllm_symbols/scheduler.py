@@ -29,6 +29,17 @@ SCHEDULER = (
         ("vllm_config", "kv_cache_config"),
     ),
     ReliedOn(
+        "vllm.v1.core.kv_cache_utils.generate_block_hash_extra_keys",
+        "gives the cache salt and the adapter, with which our block hashes begin",
+        ("request", "start_token_idx", "end_token_idx", "start_mm_idx"),
+    ),
+    ReliedOn(
+        "vllm.v1.core.kv_cache_utils.hash_block_tokens",
+        "hashes them",
+        ("hash_function", "parent_block_hash", "curr_block_token_ids", "extra_keys"),
+    ),
+    ReliedOn("vllm.utils.hashing.get_hash_fn_by_name", "with this function"),
+    ReliedOn(
         f"{_SCHED}.output.SchedulerOutput",
         "lists cached blocks whose state no step has written yet",
         attributes=("mamba_prefill_checkpoints",),

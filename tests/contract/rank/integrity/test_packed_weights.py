@@ -171,7 +171,10 @@ def test_embedding_that_vllm_would_pack_at_its_first_use_is_checked() -> None:
 
 def test_a_later_rank_uses_the_references_of_the_first_until_one_differs(tmp_path) -> None:
     weight, file = random_weights(50, 70), tmp_path / "references"
-    check(make_float_layer(flip_bit(weight, 1, 2, 0)), file)
+    with check(make_float_layer(flip_bit(weight, 1, 2, 0)), file).proving():
+        assert not file.exists()
+    with (later := check(make_float_layer(weight), file)).proving():
+        assert later.find_damage() is None
     assert check(make_float_layer(weight), file).find_damage().tensors == (NAME,)
     assert check(make_float_layer(weight), file).find_damage() is None
     assert check(make_float_layer(weight), file).find_damage() is None
