@@ -6,23 +6,21 @@ Most commands build the whole parser, so this module must not import numpy, torc
 from __future__ import annotations
 
 import argparse
-import math
 import socket
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, get_args
+from typing import Any, get_args
 
 from elastic_daemon.cli.client_arguments import (
     Subparsers,
     add_client_commands,
     add_command,
     add_connection_arguments,
-    float_or_nan,
     make_root_parser,
     parse_seconds,
 )
-from elastic_daemon.cli.plan_arguments import add_autoscale_arguments
+from elastic_daemon.cli.plan.arguments import add_plan_command
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.settings.reference import SettingInfo, all_settings
 from elastic_daemon.settings.resolve import to_flag
@@ -31,17 +29,6 @@ from elastic_daemon.settings.values import parse_number
 from watchdog.system.completion import add_completion_command
 from watchdog.system.runtime_dir import default_runtime_dir
 from watchdog.system.text_files import expand_user_path
-
-DEFAULT_MTBF_HOURS: Final = 50_000.0
-"""MTBF of one GPU with its share of node and network. "The Llama 3 Herd of Models" (arXiv 2407.21783, section 3.3.4)
-had 419 unexpected interruptions in 54 days on 16,384 H100s, or one per 50,700 GPU hours. GPU faults caused 60 %."""
-
-DEFAULT_REPAIR_HOURS: Final = 24.0
-"""Assumed time until a lost GPU or its replacement serves again. A reset takes minutes, a new part days."""
-
-DEFAULT_RECOVERY_S: Final = 1.0
-"""Conservative assumption for the pause of a shrink or rejoin. `elastic-daemon drill` measures the real one."""
-
 
 SERVE_EXAMPLES = """\
 examples:
@@ -99,18 +86,6 @@ Each daemon needs the same --gateway-key. See docs/gateway.md.
 exit status: 0 stopped on request; 2 invalid arguments; 3 startup failed
 """
 
-PLAN_EXAMPLES = """\
-examples:
-  elastic-daemon plan ./model --data-parallel-size 16 --gpu-memory 80
-  elastic-daemon plan ./model --data-parallel-size 72 --gpu-memory 141 --mtbf-hours 20000 --repair-hours 72
-  elastic-daemon plan ./model --data-parallel-size 32 --local-ranks 8 --gpu-memory 80
-  elastic-daemon plan --experts 256 --layers 58 --expert-bytes 44e6 --other-bytes 17e9 \\
-                      --data-parallel-size 16 --gpu-memory 80 --json
-  elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80
-  elastic-daemon plan ./model --data-parallel-size 8 --gpu-memory 80 --autoscale-min-ranks 4 --trace load.csv
-exit status: 0 an option is recommended; 1 nothing fits; 2 invalid arguments
-"""
-
 METAVARS = {
     "kv_pool_size": "auto|off|GIB",
     "max_ranks": "M",
@@ -151,7 +126,7 @@ def make_parser() -> argparse.ArgumentParser:
     summary = "check whether this installation can join a running group"
     check = add_command(commands, "check-upgrade", summary, CHECK_UPGRADE_EXAMPLES)
     check.add_argument("url", metavar="URL", help="the --health-port of a running head or agent")
-    _add_plan_command(commands)
+    add_plan_command(commands)
     add_completion_command(commands, parser.prog)
     return parser
 
@@ -292,37 +267,6 @@ def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
         add(flag, type=expand_user_path, metavar="FILE", help=meaning)
 
 
-def _add_plan_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    plan = add_command(commands, "plan", "compare redundancy levels by memory and availability", PLAN_EXAMPLES)
-    add_autoscale_arguments(plan)
-    add = plan.add_argument
-    add(
-        "model",
-        nargs="?",
-        metavar="MODEL",
-        help="a directory with config.json and ideally weights, or a Hugging Face id",
-    )
-    add("--data-parallel-size", type=int, required=True, metavar="N", help="number of ranks")
-    add("--tensor-parallel-size", type=int, default=1, metavar="T", help="GPUs per rank (default: %(default)s)")
-    add("--local-ranks", type=int, metavar="L", help="ranks per node: also plan for the loss of a node")
-    add("--gpu-memory", type=_parse_non_negative, required=True, metavar="GIB", help="memory of one GPU")
-    add("--experts", type=int, metavar="E", help="without MODEL: routed experts per layer")
-    add("--layers", type=int, metavar="L", help="without MODEL: number of MoE layers")
-    add("--expert-bytes", type=_parse_non_negative, metavar="BYTES", help="size of one expert in one layer")
-    add("--other-bytes", type=_parse_non_negative, metavar="BYTES", help="size of all other weights")
-    pool_help = "host memory per rank for the KV pool, as for serve (default: auto, which is off on GPUs)"
-    add("--kv-pool-size", default="auto", metavar=METAVARS["kv_pool_size"], help=pool_help)
-    mtbf_help = "mean time between failures of one GPU (default: %(default)s, from Llama 3 training)"
-    add("--mtbf-hours", type=_parse_non_negative, default=DEFAULT_MTBF_HOURS, metavar="H", help=mtbf_help)
-    repair_help = "mean time to repair or replace a GPU (default: %(default)s)"
-    add("--repair-hours", type=_parse_non_negative, default=DEFAULT_REPAIR_HOURS, metavar="H", help=repair_help)
-    recovery_help = (
-        f"recovery pause; see drill (default: {DEFAULT_RECOVERY_S}; with one rank, its estimated start time)"
-    )
-    add("--recovery-seconds", type=_parse_non_negative, metavar="S", help=recovery_help)
-    add("--json", action="store_true", help="print all results as JSON")
-
-
 def _parse_number(text: str) -> int | float:
     try:
         return parse_number(text)
@@ -340,9 +284,3 @@ def _parse_ports(text: str) -> tuple[int, ...]:
     if not all(map(is_port, text.split(","))):
         raise argparse.ArgumentTypeError(f"expected comma-separated ports from 1 to 65535, got {text!r}")
     return tuple(map(int, text.split(",")))
-
-
-def _parse_non_negative(text: str) -> float:
-    if not 0 <= (number := float_or_nan(text)) < math.inf:
-        raise argparse.ArgumentTypeError(f"expected a finite, non-negative number, got {text!r}")
-    return number

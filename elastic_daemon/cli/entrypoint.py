@@ -93,7 +93,7 @@ def _run_command(argv: list[str], serve: ServeFunction | None) -> int:
 
         return run_check_upgrade(args.url)
     if args.command == "plan":
-        from elastic_daemon.cli.commands.plan import run_plan
+        from elastic_daemon.cli.plan.command import run_plan
 
         return run_plan(args)
     from elastic_daemon.cli.drill.command import run_drill_command

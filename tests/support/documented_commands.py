@@ -37,7 +37,7 @@ DEPLOYMENT_COMMANDS = (
     "elastic-daemon plan ./model --data-parallel-size 16 --gpu-memory 80",
     "elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80",
     "elastic-daemon plan ./model --data-parallel-size 72 --gpu-memory 141 --mtbf-hours 20000 --repair-hours 72",
-    "elastic-daemon plan ./model --data-parallel-size 32 --local-ranks 8 --gpu-memory 80",
+    "elastic-daemon plan ./model --data-parallel-size 32 --ranks-per-host 8 --gpu-memory 80 --max-model-len 32K",
     "elastic-daemon plan --experts 256 --layers 58 --expert-bytes 44e6 --other-bytes 17e9 --data-parallel-size 16 "
     "--gpu-memory 80",
     "elastic-daemon plan --experts 256 --layers 58 --expert-bytes 44e6 --other-bytes 17e9 --data-parallel-size 16 "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import re
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -20,6 +21,7 @@ class HubMirror(ThreadingHTTPServer):
 
     Attributes:
         requests: The paths of all requests so far.
+        downloads: Those that asked for a whole body.
         unresponsive: Accept requests but never respond.
         status: If set, the status of every response.
         pause_s: The delay between chunks of a weights file.
@@ -28,6 +30,7 @@ class HubMirror(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Request)
         self.requests = []
+        self.downloads = []
         self.unresponsive = False
         self.status = None
         self.pause_s = 0.0
@@ -62,6 +65,9 @@ def _digest(content):
 class _Request(BaseHTTPRequestHandler):
     def do_GET(self):
         path = unquote(urlsplit(self.path).path)
+        span = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        if not span and self.command == "GET":
+            self.server.downloads.append(path)
         self.server.requests.append(path)
         if self.server.unresponsive:
             return self.server.closing.wait()
@@ -82,6 +88,8 @@ class _Request(BaseHTTPRequestHandler):
         elif what == "tree" and not file:
             tree = [{"type": "file", "path": name, "size": len(it), "oid": _digest(it)} for name, it in files.items()]
             self._respond(200, headers, json.dumps(tree).encode())
+        elif what == "resolve" and file in files and span:
+            self._respond(206, headers, files[file][int(span[1]) : int(span[2]) + 1])
         elif what == "resolve" and file in files:
             pause_s = self.server.pause_s if file.endswith(".safetensors") else 0.0
             self._respond(200, headers | {"ETag": f'"{_digest(files[file])}"'}, files[file], pause_s)

@@ -20,6 +20,7 @@ from vllm.platforms import current_platform
 from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest, FinishReason
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
+from vllm.v1.kv_cache_interface import AttentionSpec
 
 from bench.gpu.formats.integrity import IntegrityChecks
 from elastic_daemon import patches
@@ -69,7 +70,9 @@ def generate_stock(model: str, dtype: str, moe_backend: str = "auto") -> dict[st
         kwargs["attention_backend"] = CPU_MLA_BACKEND
     engine_args = EngineArgs(model=model, dtype=dtype, moe_backend=moe_backend, enforce_eager=True, **kwargs)
     core = EngineCore(engine_args.create_engine_config(), UniProcExecutor, False)
-    return {"kernel": _moe_kernel_name(core), "said": _generate(core)}
+    specs = core.model_executor.get_kv_cache_specs()[0].values()
+    per_token = sum(spec.real_page_size_bytes / spec.block_size for spec in specs if isinstance(spec, AttentionSpec))
+    return {"kernel": _moe_kernel_name(core), "said": _generate(core), "kv_bytes_per_token": per_token}
 
 
 def generate_after_recovery(

@@ -18,6 +18,7 @@ KEY_ALIASES: Final = {
     "moe_num_experts": "num_experts",  # ERNIE, Step
     "num_layers": "num_hidden_layers",  # LongCat
     "expert_ffn_hidden_size": "moe_intermediate_size",  # LongCat
+    "routed_expert_hidden_size": "moe_latent_size",  # Kimi K3
     "num_dense_layers": "first_k_dense_replace",  # AFMoE, LFM2
     "moe_layer_start_index": "first_k_dense_replace",  # ERNIE
     "moe_layer_interval": "decoder_sparse_step",  # ERNIE
@@ -85,3 +86,9 @@ def expert_size_keys(config: Mapping[str, Any]) -> tuple[str, str]:
 def matrices_per_expert(config: Mapping[str, Any]) -> int:
     """Return 3 for gated experts, and 2 for Nemotron's, which have no gate projection."""
     return 2 if config.get("mlp_hidden_act") == "relu2" else 3
+
+
+def has_indexer(config: Mapping[str, Any], layer: int) -> bool:
+    """Return whether a layer selects the tokens of sparse attention itself. GLM-5.2 reuses an earlier choice."""
+    kinds = config.get("indexer_types")
+    return bool(config.get("index_topk")) and not (kinds and kinds[layer] == "shared")

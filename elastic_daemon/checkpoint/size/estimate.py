@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from elastic_daemon.checkpoint.safetensors_io import read_safetensors_header
 from elastic_daemon.checkpoint.size.config_fields import (
@@ -20,9 +20,10 @@ from elastic_daemon.checkpoint.size.config_fields import (
     moe_layers,
     normalize_config,
 )
-from elastic_daemon.checkpoint.size.weight_bytes import UnknownWeightFormat, bytes_per_weight, non_expert_bytes
+from elastic_daemon.checkpoint.size.quantization import UnknownWeightFormat
+from elastic_daemon.checkpoint.size.weight_bytes import expert_bytes_per_weight, non_expert_bytes
 from elastic_daemon.controller.placement import PlacementError
-from elastic_daemon.errors import ConfigError, missing_engine_error
+from elastic_daemon.errors import ConfigError
 
 QUANTIZATION_FILE: Final = "hf_quant_config.json"
 """ModelOpt checkpoints describe their quantization here if config.json does not."""
@@ -30,11 +31,17 @@ QUANTIZATION_FILE: Final = "hf_quant_config.json"
 INDEX_FILE: Final = "model.safetensors.index.json"
 MISTRAL_INDEX_FILE: Final = "consolidated.safetensors.index.json"
 
-HUB_ID: Final = re.compile(r"\w[\w.-]*/[\w.-]+")
 SHARD_FILE_PATTERN = re.compile(r"(.*)-\d+-of-(\d+)\.safetensors$")
 LAYER_PATTERN = re.compile(r"(?:^|\.)layers\.(\d+)\.")
 MTP_PATTERN = re.compile(r"(?:^|\.)mtp\.")
 """Matches multi-token prediction layers in checkpoints that do not number them after the regular layers."""
+MTP_COUNT_KEYS: Final = ("num_nextn_predict_layers", "mtp_num_hidden_layers", "num_mtp_modules")
+
+
+class TensorSize(NamedTuple):
+    name: str
+    shape: Sequence[int]
+    size: int
 
 
 @dataclass(frozen=True)
@@ -63,12 +70,12 @@ def read_model_size(
     expert_bytes: float | None = None,
     other_bytes: float | None = None,
     overrides: Mapping[str, Any] | None = None,
+    tensors: Iterable[TensorSize] | None = None,
 ) -> ModelSize:
     """Return the size of the model in `directory`. Given byte counts take precedence; `overrides` is `--hf-overrides`.
 
-    If the weights are present, their stored size counts, so pass the byte counts if loading converts the dtype.
-    Otherwise sizes are computed from config.json. If the formula is unverified for the model, `other_bytes` comes from
-    the total in the safetensors index, or must be given.
+    The stored size of `tensors`, by default those in `directory`, counts, so pass the byte counts if loading converts
+    the dtype. Without any, sizes are computed from config.json where that is reliable.
 
     Raises:
         ConfigError: config.json is missing or has no experts, or a size can be neither read nor computed.
@@ -79,22 +86,28 @@ def read_model_size(
         raise ConfigError(f"{directory}: config.json has none of {', '.join(NUM_EXPERTS_KEYS)}; is it a dense model?")
     prefix = f"{THINKER}." if f"{THINKER}_config" in config else ""
     num_layers = _require_int(config, "num_hidden_layers", directory)
-    stored_layers, stored_experts, stored_other = _sum_stored_sizes(directory, num_layers, prefix)
+    tensors = read_tensor_sizes(directory) if tensors is None else tensors
+    stored_layers, stored_experts, stored_other = _sum_sizes(tensors, num_layers, experts, prefix)
     layers = stored_layers or moe_layers(config)
     if not layers:
         raise ConfigError(f"{directory}: config.json describes no MoE layer")
+    is_exact = expert_bytes is not None or not config.get("quantization_config")
     if expert_bytes is None:
-        expert_bytes = stored_experts / (experts * len(layers)) or _estimate_expert_bytes(config, directory)
+        expert_bytes = stored_experts / (experts * len(layers)) or _estimate_expert_bytes(config, layers, directory)
     if other_bytes is None and stored_experts:
         other_bytes = stored_other
     elif other_bytes is None and not stored_other:
         other_bytes = _estimate_other_bytes(config, layers, directory)
-    if other_bytes is None:  # subtract the experts from the total, whatever their tensors are called
-        if overrides and num_layers != load_text_config(directory).get("num_hidden_layers"):
-            raise ConfigError(f"{directory}: the total weight size does not apply to the overridden number of layers")
-        if not (total := stored_other or indexed_bytes(directory)):
-            raise ConfigError(f"{directory} has neither weights nor a safetensors index: pass --other-bytes")
-        other_bytes = max(total - experts * len(layers) * expert_bytes, 0.0)
+    if other_bytes is None:
+        # The experts are most of the total, so the slightest error in them, or an MTP layer, would swamp the rest.
+        is_whole = not (overrides or prefix or any(map(config.get, MTP_COUNT_KEYS)))
+        if not (total := is_exact and (stored_other or (is_whole and indexed_bytes(directory)))):
+            raise ConfigError(f"{directory}: only the weight files tell this model's size: pass --other-bytes")
+        if (other_bytes := total - experts * len(layers) * expert_bytes) <= 0:
+            raise ConfigError(
+                f"{directory}: the experts alone exceed the checkpoint's {total:.3g} bytes: pass --expert-bytes and "
+                "--other-bytes"
+            )
     return ModelSize(experts, len(layers), expert_bytes, other_bytes)
 
 
@@ -138,11 +151,10 @@ def _require_int(config: Mapping[str, Any], name: str, directory: Path) -> int:
     return value
 
 
-def _estimate_expert_bytes(config: Mapping[str, Any], directory: Path) -> float:
+def _estimate_expert_bytes(config: Mapping[str, Any], layers: Collection[int], directory: Path) -> float:
     hidden, intermediate = (_require_int(config, name, directory) for name in expert_size_keys(config))
-    module = f"model.layers.{config['num_hidden_layers'] - 1}.mlp.experts.0.up_proj"
     try:
-        return matrices_per_expert(config) * hidden * intermediate * bytes_per_weight(config, module)
+        return matrices_per_expert(config) * hidden * intermediate * expert_bytes_per_weight(config, layers)
     except UnknownWeightFormat as error:
         raise ConfigError(f"{directory}: {error}: pass --expert-bytes") from error
 
@@ -156,24 +168,30 @@ def _estimate_other_bytes(config: Mapping[str, Any], layers: Collection[int], di
         raise ConfigError(f"{directory}: config.json lacks sizes ({error!r}): pass --other-bytes") from error
 
 
-def _sum_stored_sizes(directory: Path, num_layers: int, prefix: str) -> tuple[set[int], float, float]:
-    """Return the MoE layers, expert bytes and other bytes of the tensors under `prefix`, without MTP layers."""
-    expert_layers: set[int] = set()
-    expert_bytes = other_bytes = 0.0
+def read_tensor_sizes(directory: Path) -> Iterator[TensorSize]:
+    """Yield the tensors of a complete checkpoint, or none. Raises ConfigError."""
     for path in _weight_files(directory):
         try:
             tensors = read_safetensors_header(str(path))
         except (OSError, ValueError) as error:
             raise ConfigError(f"{path} is not a safetensors file: {error}") from error
-        for name, tensor in tensors.items():
-            layer = LAYER_PATTERN.search(name)
-            if not name.startswith(prefix) or MTP_PATTERN.search(name) or (layer and int(layer[1]) >= num_layers):
-                continue
-            if layer and ".experts." in name:  # not `shared_experts`, which every rank holds
-                expert_layers.add(int(layer[1]))
-                expert_bytes += tensor.extent.size
-            else:
-                other_bytes += tensor.extent.size
+        yield from (TensorSize(name, tensor.shape, tensor.extent.size) for name, tensor in tensors.items())
+
+
+def _sum_sizes(tensors: Iterable[TensorSize], layers: int, experts: int, prefix: str) -> tuple[set[int], float, float]:
+    """Return the MoE layers, expert bytes and other bytes of the tensors under `prefix`, without MTP layers."""
+    expert_layers: set[int] = set()
+    expert_bytes = other_bytes = 0.0
+    for name, shape, size in tensors:
+        layer = LAYER_PATTERN.search(name)
+        if not name.startswith(prefix) or MTP_PATTERN.search(name) or (layer and int(layer[1]) >= layers):
+            continue
+        is_stacked = len(shape) >= 3 and shape[0] == experts and "moe." in name  # Granite and Step
+        if layer and (".experts." in name or is_stacked):  # not `shared_experts`, which every rank holds
+            expert_layers.add(int(layer[1]))
+            expert_bytes += size
+        else:
+            other_bytes += size
     return expert_layers, expert_bytes, other_bytes
 
 
@@ -206,20 +224,3 @@ def indexed_bytes(directory: Path) -> float:
         return float(index["metadata"]["total_size"])
     except (ValueError, KeyError, TypeError) as error:
         raise ConfigError(f"{directory / INDEX_FILE} has no total_size: {error!r}") from error
-
-
-def fetch_model_metadata(model: str) -> Path:
-    """Return the model's directory. For a Hugging Face id, download only the metadata. Raises ConfigError."""
-    if Path(model).exists() or not HUB_ID.fullmatch(model):
-        return Path(model)
-    try:
-        from huggingface_hub import snapshot_download
-        from huggingface_hub.utils import disable_progress_bars
-    except ImportError as error:
-        raise missing_engine_error(error) from error
-    try:
-        with disable_progress_bars():
-            return Path(snapshot_download(model, allow_patterns=["config.json", INDEX_FILE, QUANTIZATION_FILE]))
-    except Exception as error:  # from the Hub, the network or the disk
-        reason = " ".join(str(error).split())
-        raise ConfigError(f"{model} is not a directory, and the download from the Hub failed: {reason}") from error

@@ -14,8 +14,8 @@ from elastic_daemon.checkpoint.size.config_fields import expert_size_keys
 ACTIVATION_BYTES: Final = 2
 """Expert outputs have 16 bits, even with quantized weights."""
 
-DEFAULT_BATCHED_TOKENS: Final = 8192
-"""vLLM's default `--max-num-batched-tokens` on GPUs with 70 to 160 GiB."""
+DEFAULT_BATCHED_TOKENS: Final = {160: 16384, 70: 8192, 0: 2048}
+"""vLLM's default `--max-num-batched-tokens` on GPUs with at least this many GiB."""
 
 MIN_BATCHED_TOKENS: Final = 256
 """The lowest recommendation, and what vLLM uses for decode-only servers."""

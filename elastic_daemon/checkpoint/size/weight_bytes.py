@@ -1,30 +1,17 @@
-"""Computes bytes per weight and the size of the non-expert weights from a model's configuration.
+"""Computes a model's sizes from its configuration, for when the tensors' own sizes are not available.
 
-Non-expert weights are those that every rank holds: attention, dense layers, shared experts, routers and embeddings.
-Norms, biases and vision towers are omitted, and so are MTP layers, which only speculative decoding loads.
+Non-expert weights are those that every rank holds: attention, dense layers, shared experts, routers, embeddings and a
+vision tower. Norms and biases are omitted, and so are MTP layers, which only speculative decoding loads.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterator, Mapping
-from fnmatch import fnmatchcase
+from statistics import fmean
 from typing import Any, Final
 
-from elastic_daemon.checkpoint.size.config_fields import NUM_EXPERTS_KEYS
-
-DTYPE_BYTES: Final = {"float32": 4.0, "bfloat16": 2.0, "float16": 2.0}
-
-DEFAULT_DTYPE: Final = "bfloat16"
-"""vLLM's dtype for a configuration without one."""
-
-MXFP4_BYTES: Final = 4.25 / 8
-"""4 bits per weight, plus an 8-bit scale per 32 weights."""
-
-QUANT_SCHEME_BYTES: Final = {"fp8": 1.0, "mxfp4": MXFP4_BYTES, "mxfp8": 8.25 / 8, "nvfp4": 4.5 / 8}
-"""Bytes per weight by `quant_method`, or by ModelOpt's `quant_algo`. FP8 block scales (under 0.1 %) are omitted."""
-
-UNQUANTIZED_MODULE_KEYS: Final = ("modules_to_not_convert", "ignore", "exclude_modules", "ignored_layers")
+from elastic_daemon.checkpoint.size.config_fields import NUM_EXPERTS_KEYS, has_indexer, matrices_per_expert
+from elastic_daemon.checkpoint.size.quantization import UnknownWeightFormat, WeightFormats
 
 VERIFIED_MODEL_TYPES: Final = frozenset({
     "deepseek_v3", "deepseek_v32", "deepseek_v4", "glm_moe_dsa", "gpt_oss", "kimi_k2", "minimax_m2", "qwen3_5_moe_text",
@@ -32,115 +19,93 @@ VERIFIED_MODEL_TYPES: Final = frozenset({
 })  # fmt: skip
 """The model types whose published parameter count tests/unit/checkpoint/size/test_published_models.py reproduces."""
 
+EXPERT_BLOCKS: Final = {
+    **dict.fromkeys(VERIFIED_MODEL_TYPES, "mlp"),
+    "deepseek_v4": "ffn",
+    "gemma4_text": "moe",  # its `mlp` is a dense block beside the experts
+    "minimax_m2": "block_sparse_moe",
+    "nemotron_h": "mixer",
+}
+"""The module of a layer that contains the experts."""
+USUAL_EXPERT_BLOCKS: Final = ("mlp", "moe", "block_sparse_moe", "feed_forward")
 
-class UnknownWeightFormat(Exception):
-    """The dtype or quantization, which the message names, is not known."""
-
-
-def bytes_per_weight(config: Mapping[str, Any], module: str) -> float:
-    """Return the stored bytes per weight of a linear module, named as in the checkpoint. Raises UnknownWeightFormat."""
-    quantization = config.get("quantization_config") or {}
-    expert = ".experts." in module
-    if expert and (config.get("expert_dtype") or quantization.get("expert_dtype")) == "fp4":
-        return MXFP4_BYTES  # DeepSeek-V4, whose quantization_config describes only the other weights
-    if not quantization or _is_unquantized(quantization, module):
-        return _dtype_bytes(config)
-    names = [quantization.get(name) for name in ("quant_algo", "quant_method")]
-    for scheme in ([quantization.get("moe_quant_algo")] if expert else []) + names:
-        if (size := QUANT_SCHEME_BYTES.get(str(scheme).lower())) is not None:
-            return size
-    return _bytes_from_bits(quantization)
+Params = Iterator[tuple[str, int]]
+"""Modules and their parameter counts."""
 
 
-def _dtype_bytes(config: Mapping[str, Any]) -> float:
-    dtype = str(config.get("dtype") or config.get("torch_dtype") or DEFAULT_DTYPE).removeprefix("torch.")
-    if dtype not in DTYPE_BYTES:
-        raise UnknownWeightFormat(f"unknown dtype {dtype} in config.json")
-    return DTYPE_BYTES[dtype]
+def expert_bytes_per_weight(config: Mapping[str, Any], layers: Collection[int]) -> float:
+    """Return the mean over the MoE layers. Raises UnknownWeightFormat."""
+    formats, known = WeightFormats(config), EXPERT_BLOCKS.get(config.get("model_type", ""))
+    projections = ("up_proj", "down_proj", "gate_proj")[: matrices_per_expert(config)]
 
+    def mean_in(block: str) -> float:
+        names = ("w1", "w2", "w3") if block in ("block_sparse_moe", "ffn") else projections
+        return fmean(formats.bytes_per_weight(f"layers.{n}.{block}.experts.0.{name}") for n in layers for name in names)
 
-def _bytes_from_bits(quantization: Mapping[str, Any]) -> float:
-    """Return the bytes per weight for AWQ, GPTQ, or compressed-tensors with a single group."""
-    groups = list((quantization.get("config_groups") or {}).values())
-    weights = (groups[0].get("weights") or {}) if len(groups) == 1 else quantization
-    bits, group_size = weights.get("num_bits") or weights.get("bits"), weights.get("group_size")
-    if not isinstance(bits, int):
-        scheme = quantization.get("quant_algo") or quantization.get("quant_method")
-        raise UnknownWeightFormat(f"unknown quantization {scheme}")
-    return bits / 8 + (2 / group_size if isinstance(group_size, int) and group_size > 0 else 0)
-
-
-def _is_unquantized(quantization: Mapping[str, Any], module: str) -> bool:
-    """Return whether the module is excluded from quantization by name, by pattern, or through a parent module."""
-    return any(
-        _matches_module(str(name), module) for key in UNQUANTIZED_MODULE_KEYS for name in quantization.get(key) or ()
-    )
-
-
-def _matches_module(name: str, module: str) -> bool:
-    if name.startswith("re:"):
-        return re.match(name[3:], module) is not None
-    name = name.replace("language_model.", "")  # multimodal models add this prefix
-    return fnmatchcase(module, name) or fnmatchcase(module, f"{name}.*") or f".{name}." in f".{module}."
+    if len(sizes := set(map(mean_in, [known] if known else formats.named_expert_blocks or USUAL_EXPERT_BLOCKS))) > 1:
+        raise UnknownWeightFormat("the quantization settings do not show whether they apply to the experts")
+    return sizes.pop()
 
 
 def non_expert_bytes(config: Mapping[str, Any], expert_layers: Collection[int]) -> float | None:
     """Return the size of the non-expert weights, or None for an unverified model type. Raises UnknownWeightFormat."""
     if config.get("model_type") not in VERIFIED_MODEL_TYPES:
         return None
-    never_quantized = ("embed_tokens", "lm_head", ".gate")
-    return sum(
-        count * (DTYPE_BYTES[DEFAULT_DTYPE] if module.endswith(never_quantized) else bytes_per_weight(config, module))
-        for module, count in non_expert_params(config, expert_layers)
-    )
+    formats = WeightFormats(config)
+    text = sum(count * formats.bytes_per_weight(module) for module, count in non_expert_params(config, expert_layers))
+    return text + _vision_params(config) * formats.dtype_bytes
 
 
-def non_expert_params(config: Mapping[str, Any], expert_layers: Collection[int]) -> Iterator[tuple[str, int]]:
-    """Yield a representative module name and the parameter count of each non-expert block."""
-    hidden = config["hidden_size"]
-    yield "model.embed_tokens", config["vocab_size"] * hidden
+def non_expert_params(config: Mapping[str, Any], expert_layers: Collection[int]) -> Params:
+    """Yield each linear module of the text model that is no expert, named as in the checkpoint."""
+    hidden, block = config["hidden_size"], EXPERT_BLOCKS[config["model_type"]]
+    yield "embed_tokens", config["vocab_size"] * hidden
     if not config.get("tie_word_embeddings"):
         yield "lm_head", config["vocab_size"] * hidden
     for layer in range(config["num_hidden_layers"]):
-        name = f"model.layers.{layer}"
+        if layer not in expert_layers:
+            mlp, width = "mlp", config["intermediate_size"]
+        elif width := config.get("shared_expert_intermediate_size"):
+            mlp = f"{block}.shared_expert"
+        else:
+            mlp, shared = f"{block}.shared_experts", config.get("n_shared_experts")
+            width = shared * config["moe_intermediate_size"] if shared else 0
         if layer in expert_layers:
-            yield f"{name}.mlp.gate", hidden * _num_experts(config)
-            yield f"{name}.mlp.shared_experts.up_proj", 3 * hidden * _shared_expert_size(config)
-        else:
-            yield f"{name}.mlp.up_proj", 3 * hidden * config["intermediate_size"]
-        if "linear_attention" in (config.get("layer_types") or ()) and config["layer_types"][layer] != "full_attention":
-            yield f"{name}.linear_attn.out_proj", _linear_attention_params(config)
-        else:
-            yield f"{name}.self_attn.o_proj", _attention_params(config, layer)
+            yield f"layers.{layer}.{block}.gate", hidden * next(filter(None, map(config.get, NUM_EXPERTS_KEYS)))
+        yield from ((f"layers.{layer}.{mlp}.{name}_proj", hidden * width) for name in ("gate", "up", "down"))
+        yield from ((f"layers.{layer}.{name}", count) for name, count in _attention_params(config, layer))
 
 
-def _num_experts(config: Mapping[str, Any]) -> int:
-    return int(next(filter(None, map(config.get, NUM_EXPERTS_KEYS)), 0))
+def _attention_params(config: Mapping[str, Any], layer: int) -> Params:
+    if (kinds := config.get("layer_types")) and kinds[layer] == "linear_attention":
+        yield from _linear_attention_params(config)
+    elif config.get("o_lora_rank"):
+        yield "attn.wq_b", _compressed_attention_params(config, config["compress_ratios"][layer])
+    elif config.get("kv_lora_rank"):
+        yield from _mla_params(config, layer)
+    else:
+        hidden, heads, kv_heads = config["hidden_size"], config["num_attention_heads"], config["num_key_value_heads"]
+        per_head = hidden * (config.get("head_dim") or hidden // heads)
+        yield "self_attn.q_proj", per_head * heads * (2 if config.get("attn_output_gate") else 1)
+        yield "self_attn.k_proj", per_head * kv_heads
+        yield "self_attn.v_proj", per_head * kv_heads
+        yield "self_attn.o_proj", per_head * heads
 
 
-def _shared_expert_size(config: Mapping[str, Any]) -> int:
-    shared = config.get("n_shared_experts") or 0
-    return int(config.get("shared_expert_intermediate_size") or shared * (config.get("moe_intermediate_size") or 0))
-
-
-def _attention_params(config: Mapping[str, Any], layer: int) -> int:
-    if config.get("o_lora_rank"):
-        return _compressed_attention_params(config, config["compress_ratios"][layer])
-    if config.get("kv_lora_rank"):
-        return _mla_params(config)
-    hidden, heads, kv_heads = config["hidden_size"], config["num_attention_heads"], config["num_key_value_heads"]
-    head_dim = config.get("head_dim") or hidden // heads
-    query_projections = 2 if config.get("attn_output_gate") else 1
-    return int(hidden * head_dim * ((query_projections + 1) * heads + 2 * kv_heads))
-
-
-def _mla_params(config: Mapping[str, Any]) -> int:
+def _mla_params(config: Mapping[str, Any], layer: int) -> Params:
     """Count DeepSeek-V2's multi-head latent attention, including the sparse attention indexer if present."""
     hidden, heads, latent = config["hidden_size"], config["num_attention_heads"], config["kv_lora_rank"]
     nope, rope, value = config["qk_nope_head_dim"], config["qk_rope_head_dim"], config["v_head_dim"]
-    count = config["q_lora_rank"] * (hidden + heads * (nope + rope)) + hidden * (latent + rope)
-    count += latent * heads * (nope + value) + heads * value * hidden
-    return int(count + (_indexer_params(config) + hidden * config["index_head_dim"] if config.get("index_topk") else 0))
+    if q_rank := config.get("q_lora_rank"):
+        yield "self_attn.q_a_proj", hidden * q_rank
+        yield "self_attn.q_b_proj", q_rank * heads * (nope + rope)
+    else:
+        yield "self_attn.q_proj", hidden * heads * (nope + rope)
+    yield "self_attn.kv_a_proj_with_mqa", hidden * (latent + rope)
+    yield "self_attn.kv_b_proj", latent * heads * (nope + value)
+    yield "self_attn.o_proj", heads * value * hidden
+    if has_indexer(config, layer):
+        yield "self_attn.indexer.wq_b", _indexer_params(config) + hidden * config["index_head_dim"]
 
 
 def _compressed_attention_params(config: Mapping[str, Any], ratio: int) -> int:
@@ -158,8 +123,19 @@ def _indexer_params(config: Mapping[str, Any]) -> int:
     return int(heads * (config["q_lora_rank"] * config["index_head_dim"] + config["hidden_size"]))
 
 
-def _linear_attention_params(config: Mapping[str, Any]) -> int:
+def _linear_attention_params(config: Mapping[str, Any]) -> Params:
     """Count Qwen3.5's linear attention: queries, keys, values, gate, two scalars per head, and output projection."""
-    keys = config["linear_num_key_heads"] * config["linear_key_head_dim"]
+    hidden, keys = config["hidden_size"], config["linear_num_key_heads"] * config["linear_key_head_dim"]
     values = config["linear_num_value_heads"] * config["linear_value_head_dim"]
-    return int(config["hidden_size"] * (2 * keys + 3 * values + 2 * config["linear_num_value_heads"]))
+    yield "linear_attn.in_proj_qkv", hidden * (2 * keys + values)
+    yield "linear_attn.in_proj_z", hidden * values
+    yield "linear_attn.in_proj_a", hidden * 2 * config["linear_num_value_heads"]
+    yield "linear_attn.out_proj", hidden * values
+
+
+def _vision_params(config: Mapping[str, Any]) -> int:
+    """Count Kimi's or Qwen's vision transformer, and the MLP that merges four patches into a token."""
+    if not (vision := {name.removeprefix("vt_"): size for name, size in (config.get("vision_config") or {}).items()}):
+        return 0
+    width, depth = vision["hidden_size"], vision.get("depth") or vision["num_hidden_layers"]
+    return int(width * (depth * (4 * width + 2 * vision["intermediate_size"]) + 16 * width + 4 * config["hidden_size"]))

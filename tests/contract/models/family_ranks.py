@@ -41,7 +41,7 @@ def checkpoint(model: str) -> None:
 
 
 def stock(model: str) -> Any:
-    return bench.gpu.formats.generate.generate_stock(model, dtype_of(model))["said"]
+    return bench.gpu.formats.generate.generate_stock(model, dtype_of(model))
 
 
 def recovered(model: str) -> Any:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from elastic_daemon.checkpoint.size.estimate import ModelSize, read_model_size
-from elastic_daemon.cli.commands.capacity_plan import GIB, MEMORY_UTILIZATION
+from elastic_daemon.cli.plan.redundancy import GIB, MEMORY_UTILIZATION
 from elastic_daemon.controller.placement import survivable_losses
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags, resolve_expert_slots
 from tests.contract.models.published_commands import Published

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from elastic_daemon.checkpoint.size.estimate import read_model_size
+from elastic_daemon.checkpoint.size.estimate import load_text_config, read_model_size
+from elastic_daemon.checkpoint.size.kv_cache import estimate_kv_cache
 from tests.contract.models.families import FAMILIES
 from tests.support import fork_server
 
@@ -35,7 +36,7 @@ def answers(directory: Path) -> dict[str, Any]:
 
 @pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if not family.refused])
 def test_reloaded_experts_match_stock_vllm(answers: dict[str, Any], family: str) -> None:
-    stock, recovered = answers[family]["stock"], answers[family]["recovered"]
+    stock, recovered = answers[family]["stock"]["said"], answers[family]["recovered"]
     assert "error" not in recovered, recovered
     assert recovered["lost"] > 0
     assert recovered["wrong"] == 0
@@ -62,3 +63,11 @@ def test_plan_sizes_experts_from_the_config_alone(answers, directory, family, tm
     assert computed.expert_bytes == pytest.approx(stored.expert_bytes, rel=0.01)  # The estimate omits biases.
     if "lost" in (recovered := answers[family]["recovered"]):
         assert recovered["lost"] == stored.layers * stored.experts // 2
+
+
+@pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if not family.refused])
+def test_plan_has_the_kv_cache_size_of_vllm_or_asks(answers, directory, family):
+    size = estimate_kv_cache(load_text_config(directory / family), 1, 4 if FAMILIES[family].dtype == "float32" else 2)
+    assert (size is None) == (family in ("granitemoehybrid", "jamba", "kimi_linear", "lfm2_moe", "nemotron_h"))
+    if size is not None:
+        assert size.bytes_per_token + size.window_bytes_per_token == answers[family]["stock"]["kv_bytes_per_token"]

@@ -136,8 +136,8 @@ def test_plan_command_downloads_no_weights(tmp_path, mirror):
         )
 
     ours, theirs = (json.loads(plan(model).stdout)["model"] for model in (str(BUNDLED_MODEL), MODEL))
-    assert (theirs["experts"], theirs["layers"]) == (ours["experts"], ours["layers"])
-    assert not [path for path in mirror.requests if path.endswith(".safetensors")]
+    assert theirs == ours
+    assert not [path for path in mirror.downloads if path.endswith(".safetensors")]
     unknown = plan("acme/unknown")
     assert unknown.returncode == 2
     assert unknown.stderr.startswith("elastic-daemon: ")

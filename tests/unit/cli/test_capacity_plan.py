@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import shlex
 import struct
 from itertools import pairwise
 from pathlib import Path
@@ -17,7 +18,7 @@ from hypothesis import strategies as st
 from elastic_daemon.checkpoint.size.config_fields import moe_layers
 from elastic_daemon.checkpoint.size.estimate import ModelSize, read_model_size
 from elastic_daemon.cli import main
-from elastic_daemon.cli.commands.capacity_plan import (
+from elastic_daemon.cli.plan.redundancy import (
     GIB,
     FailureModel,
     RedundancyOption,
@@ -26,7 +27,7 @@ from elastic_daemon.cli.commands.capacity_plan import (
     list_options,
     recommend_option,
 )
-from elastic_daemon.cli.commands.plan import format_availability
+from elastic_daemon.cli.plan.text import format_availability
 from elastic_daemon.controller.placement import PlacementError, expert_safety, initial, survivable_losses
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
@@ -240,7 +241,7 @@ def test_files_missing_from_the_index_are_not_counted(tmp_path: Path) -> None:
     [
         ({"quantization_config": {"quant_method": "fp8"}}, 60),
         ({"quantization_config": {"quant_method": "gptq", "bits": 4}}, 30),
-        ({"quantization_config": {"quant_method": "awq", "bits": 4, "group_size": 32}}, 33.75),
+        ({"quantization_config": {"quant_method": "awq", "bits": 4, "group_size": 32}}, 34.6875),
         ({"quantization_config": {"quant_method": "modelopt", "quant_algo": "NVFP4"}}, 33.75),
         ({"quantization_config": {"quant_method": "fp8"}, "expert_dtype": "fp4"}, 31.875),
         ({"quantization_config": {"quant_method": "fp8", "ignore": ["re:.*experts.*"]}}, 120),
@@ -317,13 +318,11 @@ def run(*args: str) -> int:
 
 def test_plan_prints_a_table_and_a_recommendation(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(*SIZE_FLAGS, *SIXTEEN_GPUS) == 0
-    *lines, _kv_pool = capsys.readouterr().out.splitlines()
+    lines = capsys.readouterr().out.splitlines()
     assert re.match(r"256 experts in 58 layers, 42 MiB .*15\.8 GiB.* 16 GPUs", lines[0])
-    columns = "survive losses", "slots per rank", "redundant experts", "weights GiB", "left GiB", "expert safety"
-    assert " ".join(lines[2].split()).startswith(" ".join(columns))
-    assert lines[4].split()[:7] == ["1", "18", "32", "58.6", "15.0", "0", "1"]
-    assert "does not fit" in lines[-2]
-    assert lines[-1].startswith("recommended: --survive-losses 2; ") and "no replica" in lines[-1]
+    assert lines[4].split()[:6] == ["1", "18", "32", "58.6", "15.0", "0"]
+    assert any(line.startswith("recommended: --survive-losses 2") for line in lines)
+    assert "--kv-bytes-per-token" in "".join(lines)  # it asks for what it cannot know
 
 
 def test_plan_as_json(capsys: pytest.CaptureFixture[str]) -> None:
@@ -335,28 +334,90 @@ def test_plan_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert body["recommended_max_num_batched_tokens"] is None
 
 
+def plan_of(capsys, *args):
+    run(*args, "--json")
+    return json.loads(capsys.readouterr().out)
+
+
 def test_plan_recommends_smaller_batches_for_many_ranks(tmp_path, capsys):
+    plan = plan_of(capsys, str(MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path)), *SIXTEEN_GPUS)
+    assert plan["recommended_max_num_batched_tokens"] == 1024
+    assert "--max-num-batched-tokens 1024" in plan["serve_command"]
+
+
+@pytest.mark.parametrize("node_flag", ["--local-ranks", "--ranks-per-host"])
+@pytest.mark.parametrize(("ranks", "slots", "hosts"), [(32, 11, 1), (16, 32, 0), (8, None, None)])
+def test_plan_recommends_surviving_a_node_where_that_fits(capsys, node_flag, ranks, slots, hosts):
+    plan = plan_of(capsys, *SIZE_FLAGS, "--data-parallel-size", str(ranks), node_flag, "8", "--gpu-memory", "80")
+    assert (plan["survive_host"] or {}).get("slots_per_rank") == slots
+    assert plan["recommended_survive_hosts"] == hosts
+
+
+def test_deepseek_on_two_nodes_survives_one_and_counts_the_workspace(tmp_path, capsys):
     model = str(MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path))
-    assert run(model, *SIXTEEN_GPUS) == 0
-    assert capsys.readouterr().out.splitlines()[-2].startswith("recommended: --max-num-batched-tokens 1024; ")
-    assert run(model, *SIXTEEN_GPUS, "--json") == 0
-    assert json.loads(capsys.readouterr().out)["recommended_max_num_batched_tokens"] == 1024
+    flags = model, "-dp", "16", "--ranks-per-host", "8", "--gpu-memory", "141", "--max-model-len", "32K"
+    plan = plan_of(capsys, *flags)
+    assert (plan["recommended_survive_hosts"], plan["after_loss"]["ranks"]) == (1, 8)
+    # 35.8 GiB are left beside the weights. The workspace takes 14.9 of them, and 3 are reserved.
+    assert plan["kv_cache_tokens"] == pytest.approx(16 * 17.9 * GIB / (61 * 576 * 2), rel=0.01)
+    assert (plan["concurrent_requests"], plan["after_loss"]["concurrent_requests"]) == (128, 64)
+    assert plan_of(capsys, *flags, "--max-num-batched-tokens", "8192")["kv_cache_tokens"] < plan["kv_cache_tokens"] / 4
+    assert plan_of(capsys, *flags, "--kv-cache-dtype", "fp8")["kv_cache_tokens"] > 1.7 * plan["kv_cache_tokens"]
+    assert plan["host_memory"]["recommended_bytes"] > 671e9 > plan["host_memory"]["required_bytes"]
 
 
 @pytest.mark.parametrize(
-    ("ranks", "slots", "expected"),
+    "flags",
+    ["-dp 4", "-dp 4 -tp 2 --survive-losses 1", "-dp 8 --ranks-per-host 4", "-dp 8 --autoscale-min-ranks 4", "-dp 1"],
+)
+def test_printed_command_is_accepted_by_serve(capsys, flags):
+    plan = plan_of(capsys, str(BUNDLED_MODEL), "--gpu-memory", "24", *flags.split())
+    command = shlex.split(plan["serve_command"].replace("HEAD_IP", "127.0.0.1"))
+    with pytest.raises(SystemExit) as exit_info:
+        main([*command[1:], "--print-config"])
+    assert not exit_info.value.code, capsys.readouterr().err
+
+
+NVFP4 = {"quant_method": "modelopt", "quant_algo": "NVFP4", "group_size": 16}
+MXFP4 = {"num_bits": 4, "type": "float", "group_size": 32, "scale_dtype": "torch.uint8"}
+
+
+@pytest.mark.parametrize(
+    ("config", "expert_bytes"),
     [
-        (32, 11, r"--survive-hosts 1.* 11 slots.* 42\.0 GiB.* 31\.6 GiB"),
-        (16, 32, "does not fit"),
-        (8, None, "one node"),
+        (  # Gemma 4, where `mlp` is the dense block beside the experts
+            {"model_type": "gemma4_text", "hidden_size": 2816, "moe_intermediate_size": 704}
+            | {"quantization_config": NVFP4 | {"ignore": [f"model.language_model.layers.{n}.mlp*" for n in range(3)]}},
+            3.35e6,
+        ),
+        (  # Kimi K3, whose experts work in a latent space
+            {"hidden_size": 7168, "routed_expert_hidden_size": 3584, "moe_intermediate_size": 3072}
+            | {
+                "quantization_config": {
+                    "quant_method": "compressed-tensors",
+                    "config_groups": {"0": {"weights": MXFP4}},
+                }
+            },
+            17.5e6,
+        ),
     ],
 )
-def test_plan_covers_the_loss_of_a_node(capsys, ranks, slots, expected):
-    args = *SIZE_FLAGS, "--data-parallel-size", str(ranks), "--local-ranks", "8", "--gpu-memory", "80"
-    run(*args)
-    assert re.search(expected, capsys.readouterr().out.partition("KV pool")[0].splitlines()[-1])
-    run(*args, "--json")
-    assert (json.loads(capsys.readouterr().out)["survive_host"] or {}).get("slots_per_rank") == slots
+def test_published_experts_are_sized_within_two_percent(tmp_path, config, expert_bytes):
+    directory = model_dir(tmp_path, **DEEPSEEK_CONFIG | config)
+    assert read_model_size(directory, other_bytes=0).expert_bytes == pytest.approx(expert_bytes, rel=0.02)
+
+
+def test_each_projection_of_attention_has_its_own_format(tmp_path):
+    kept = "q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "kv_b_proj"
+    excluded = ["lm_head", *(f"model.layers.{layer}.self_attn.{name}" for layer in range(61) for name in kept)]
+    config = MODELS["deepseek-ai/DeepSeek-V3"].config | {"quantization_config": NVFP4 | {"exclude_modules": excluded}}
+    assert read_model_size(model_dir(tmp_path, **config)).other_bytes == pytest.approx(18.6e9, rel=0.02)
+
+
+def test_experts_that_exceed_the_checkpoint_are_an_error(tmp_path):
+    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"metadata": {"total_size": 900}}))
+    with pytest.raises(ConfigError, match="--expert-bytes"):
+        read_model_size(model_dir(tmp_path, **DEEPSEEK_CONFIG))
 
 
 def test_plan_shows_the_host_memory_of_the_kv_pool(capsys: pytest.CaptureFixture[str]) -> None:
@@ -367,7 +428,7 @@ def test_plan_shows_the_host_memory_of_the_kv_pool(capsys: pytest.CaptureFixture
     assert pool()["bytes_per_node"] == 0 < pool()["useful_bytes_per_rank"]
     assert pool("--kv-pool-size", "4")["bytes_per_node"] == (8 + 2) * (4 << 30)
     run(*SIZE_FLAGS, *SIXTEEN_GPUS, "--local-ranks", "8", "--kv-pool-size", "4")
-    assert "40.0 GiB" in capsys.readouterr().out.splitlines()[-1]
+    assert "40.0 GiB" in capsys.readouterr().out.partition("KV pool")[2]
 
 
 def test_plan_fails_if_nothing_fits(capsys: pytest.CaptureFixture[str]) -> None:

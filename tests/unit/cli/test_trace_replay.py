@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
-from elastic_daemon.cli.commands.trace_file import parse_trace, read_trace
-from elastic_daemon.cli.commands.trace_replay import replay, summarize
+from elastic_daemon.cli.plan.trace_file import parse_trace, read_trace
+from elastic_daemon.cli.plan.trace_replay import replay, summarize
 from elastic_daemon.controller.placement import slots_per_rank
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.schema import Settings
 from tests.unit.cli.command_line import run
 from watchdog.system.text_files import TextFileError
@@ -150,15 +152,15 @@ def test_spreadsheet_formats_give_the_same_work(content: bytes, tmp_path: Path) 
 @pytest.mark.parametrize(
     "row",
     [
-        *('1,1,"1,234",5', "1,1,1.234,5", "1,1,1,234,5", "1,1,5", "1,1,,5", '1,1,5,"5'),
-        *("0,1,5,5", "2,1,5,5", "0.5,1,5,5", "Total,1,5,5"),
-        *("1,1,-5,5", "1,-1,5,5", "1,1,NaN,5", "1,1,inf,5", "1,1,1e999,5"),
+        *('2,1,"1,234",5', "2,1,1.234,5", "2,1,1,234,5", "2,1,5", "2,1,,5", '2,1,5,"5'),
+        *("1,1,5,5", "3,1,5,5", "1.5,1,5,5", "Total,1,5,5"),
+        *("2,1,-5,5", "2,-1,5,5", "2,1,NaN,5", "2,1,inf,5", "2,1,1e999,5"),
     ],
 )
 def test_an_ambiguous_or_invalid_row_is_refused_with_its_line(row: str) -> None:
     with pytest.raises(TextFileError) as error:
-        parse_trace(f"{HEADER}0,1,5,5\n\n{row}\n")
-    assert error.value.line == 4
+        parse_trace(f"{HEADER}0,1,5,5\n1,1,5,5\n\n{row}\n")
+    assert error.value.line == 5
 
 
 @pytest.mark.parametrize(
@@ -177,3 +179,62 @@ def test_an_invalid_file_is_refused_with_a_line(text: str, line: int) -> None:
     with pytest.raises(TextFileError) as error:
         parse_trace(text)
     assert error.value.line == line
+
+
+START = 1_796_083_200
+LOAD = [600] * 30 + [150] * 30
+PROMPTS, OUTPUTS = "vllm:prompt_tokens_total", "vllm:generation_tokens_total"
+
+
+def shape(work):
+    return [round(amount / max(work), 6) for amount in work]
+
+
+def counter(load, restart_at=None):
+    """The first sample has no predecessor, so it is read as the second."""
+    return [sum(load[restart_at if restart_at and n >= restart_at else 0 : n + 1]) for n in range(len(load))]
+
+
+@pytest.mark.parametrize(
+    "stamp",
+    [
+        lambda at: datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%S"),
+        lambda at: datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%S.000Z"),
+        lambda at: at,
+        lambda at: at * 1000,
+    ],
+)
+@pytest.mark.parametrize("minutes", [1, 5])
+@pytest.mark.parametrize(
+    ("header", "convert"),
+    [
+        ('"Time","prompt_tokens","output_tokens"', list),
+        (f'"Time","sum(increase({PROMPTS}[1m]))","sum(increase({OUTPUTS}[1m]))"', list),
+        (f"Time,{PROMPTS},{OUTPUTS}", counter),
+        (f"Time,{PROMPTS},{OUTPUTS}", lambda load: counter(load, restart_at=4)),
+    ],
+)
+def test_exports_of_monitoring_give_the_same_load(stamp, minutes, header, convert):
+    rows = (f"{stamp(START + 60 * minutes * n)},{value},{value}" for n, value in enumerate(convert(LOAD[::minutes])))
+    assert shape(parse_trace("\n".join((header, *rows)))) == shape(LOAD)
+
+
+def test_counters_under_the_name_of_a_load_are_refused():
+    rows = (f"{minute},{1000 * (minute + 1)},{100 * (minute + 1)}" for minute in range(1440))
+    with pytest.raises(TextFileError, match="increase"):
+        parse_trace("\n".join(("minute,prompt_tokens,output_tokens", *rows)))
+
+
+def test_range_query_of_prometheus_is_summed_over_its_series(tmp_path):
+    def series(name, engine, values):
+        samples = [[START + 15 * n, str(value)] for n, value in enumerate(values)]
+        return {"metric": {"__name__": name, "engine": engine}, "values": samples}
+
+    quarters = [amount for amount in LOAD for _ in range(4)]
+    result = [series(name, "0", counter(quarters)) for name in (PROMPTS, OUTPUTS)]
+    result += [series(name, "1", counter(quarters, restart_at=50)) for name in (PROMPTS, OUTPUTS)]
+    (file := tmp_path / "load.json").write_text(json.dumps({"status": "success", "data": {"result": result}}))
+    assert shape(read_trace(file)) == shape(LOAD)
+    file.write_text(json.dumps(result[:1]))
+    with pytest.raises(ConfigError, match="output_tokens"):
+        read_trace(file)

@@ -4,7 +4,7 @@ import pytest
 
 from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.checkpoint.size.tp_sizes import valid_tp_sizes
-from elastic_daemon.cli.commands.capacity_plan import estimate_restart
+from elastic_daemon.cli.plan.redundancy import estimate_restart
 
 MODEL = {"num_attention_heads": 48, "num_key_value_heads": 24, "num_experts": 96, "vocab_size": 190}
 

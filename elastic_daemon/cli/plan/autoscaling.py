@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import argparse
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from elastic_daemon.checkpoint.size.estimate import ModelSize
-from elastic_daemon.cli.commands.capacity_plan import GIB, FailureModel, RedundancyOption, option_for_losses
-from elastic_daemon.cli.commands.trace_file import read_trace
-from elastic_daemon.cli.commands.trace_plot import render_plot
-from elastic_daemon.cli.commands.trace_replay import ReplaySummary, replay, summarize
-from elastic_daemon.cli.plan_arguments import DEFAULT_DOWN_WINDOW_S, DEFAULT_START_S
+from elastic_daemon.cli.plan.arguments import DEFAULT_DOWN_WINDOW_S, DEFAULT_START_S
+from elastic_daemon.cli.plan.layout import Goal
+from elastic_daemon.cli.plan.recommendation import Planner
+from elastic_daemon.cli.plan.redundancy import RedundancyOption
+from elastic_daemon.cli.plan.trace_file import read_trace
+from elastic_daemon.cli.plan.trace_plot import render_plot
+from elastic_daemon.cli.plan.trace_replay import ReplaySummary, replay, summarize
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.resolve import to_flag
-from elastic_daemon.settings.schema import Settings
 
 
 @dataclass(frozen=True)
 class AutoscalePlan:
-    """`option` survives `survive_losses` at `min_ranks`. `fixed` is what `serve` would use without autoscaling."""
+    """`option` survives `survive_losses` at `min_ranks`. `fixed` survives as many without autoscaling."""
 
     min_ranks: int
     survive_losses: int
@@ -32,26 +32,18 @@ class AutoscalePlan:
         return self.option.weight_bytes - self.fixed.weight_bytes
 
 
-def plan_autoscaling(args: argparse.Namespace, model: ModelSize, failures: FailureModel) -> AutoscalePlan | None:
+def plan_autoscaling(args: argparse.Namespace, planner: Planner, goal: Goal | None) -> AutoscalePlan | None:
     """Return None without `--autoscale-min-ranks`. Writes the plot, if asked. Raises ConfigError."""
     _require(args, "trace", "plot", "start_seconds", "autoscale_down_window")
-    _require(args, "autoscale_min_ranks", "trace", "survive_losses")
-    ranks, min_ranks, losses = args.data_parallel_size, args.autoscale_min_ranks, args.survive_losses
-    if min_ranks is None:
+    _require(args, "autoscale_min_ranks", "trace")
+    if args.autoscale_min_ranks is None:
         return None
-    if not 1 <= min_ranks <= ranks:
-        raise ConfigError(f"--autoscale-min-ranks: expected 1 to --data-parallel-size ({ranks}), got {min_ranks}")
-    if losses is not None and not 0 <= losses < min_ranks:
-        raise ConfigError(f"--survive-losses: expected 0 to {min_ranks - 1} at {min_ranks} ranks, got {losses}")
-    # The settings of `serve` size the slots. Its other checks concern the machine that serves, so they are skipped.
-    fixed = Settings.model_construct(model=args.model or "-", data_parallel_size=ranks, survive_losses=losses)
-    scaled = fixed.model_copy(update={"autoscale_min_ranks": min_ranks})
-    option, fixed_option = (
-        option_for_losses(model, ranks, s.losses_to_survive, args.gpu_memory * GIB, failures, args.tensor_parallel_size)
-        for s in (scaled, fixed)
-    )
+    layout = planner.layout
+    scaled = goal or Goal(min(1, layout.min_ranks - 1))
+    goal_without_scaling = scaled if args.survive_losses == 0 or scaled.losses else Goal(min(1, layout.ranks - 1))
+    fixed = replace(planner, layout=replace(layout, min_ranks=layout.ranks)).size(goal_without_scaling)
     summary = None if args.trace is None else _replay_trace(args)
-    return AutoscalePlan(min_ranks, scaled.losses_at_min_ranks, option, fixed_option, summary)
+    return AutoscalePlan(layout.min_ranks, scaled.losses, planner.size(scaled).option, fixed.option, summary)
 
 
 def describe_saving(summary: ReplaySummary) -> str:

@@ -1,4 +1,4 @@
-"""The model behind `plan`: slots, memory, expert safety and expected availability for each redundancy level.
+"""The slots, weights, expert safety and expected availability of each redundancy level.
 
 GPUs fail and are repaired independently at constant rates, so the number of failed GPUs is a birth-death Markov chain.
 The service is down while the remaining ranks cannot hold every expert, and during each shrink and rejoin.
@@ -13,7 +13,7 @@ from typing import Final
 
 from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.checkpoint.size.tp_sizes import EMPTY_CONFIG, TextConfig, valid_tp_sizes
-from elastic_daemon.cli.arguments import DEFAULT_MTBF_HOURS, DEFAULT_RECOVERY_S, DEFAULT_REPAIR_HOURS
+from elastic_daemon.cli.plan.arguments import DEFAULT_MTBF_HOURS, DEFAULT_RECOVERY_S, DEFAULT_REPAIR_HOURS
 from elastic_daemon.controller.placement import (
     PlacementError,
     evenly_shared,
@@ -21,7 +21,6 @@ from elastic_daemon.controller.placement import (
     slots_per_rank,
     survivable_losses,
 )
-from elastic_daemon.node.kv_pool.sizing import count_dead_ranks
 
 GIB: Final = 2**30
 HOURS_PER_YEAR: Final = 8766.0
@@ -125,17 +124,6 @@ def list_options(
     return options
 
 
-def node_loss_option(
-    model: ModelSize, ranks: int, local_ranks: int, gpu_bytes: float, failures: FailureModel, shards: int = 1
-) -> RedundancyOption | None:
-    """Return the option for `--survive-hosts 1`, or None if one node has all ranks. Raises PlacementError."""
-    if local_ranks < 1:
-        raise PlacementError(f"a node needs at least 1 rank, got {local_ranks}")
-    if local_ranks >= ranks:
-        return None
-    return option_for_losses(model, ranks, local_ranks, gpu_bytes, failures, shards)
-
-
 def option_for_losses(
     model: ModelSize, ranks: int, losses: int, gpu_bytes: float, failures: FailureModel, shards: int = 1
 ) -> RedundancyOption:
@@ -207,18 +195,3 @@ def failed_gpu_distribution(gpus: int, failures: FailureModel) -> list[float]:
         weights.append(weights[-1] * (gpus - failed) * ratio / (failed + 1))
     total = sum(weights)
     return [weight / total for weight in weights]
-
-
-@dataclass(frozen=True)
-class KvPoolEstimate:
-    """The KV pool's host memory. A node has a segment for each of its ranks, and for those that have just died."""
-
-    bytes_per_rank: int
-    bytes_per_node: int
-    segments_per_node: int
-    useful_bytes_per_rank: int
-
-
-def estimate_kv_pool(rank_bytes: int, local_ranks: int, shards: int, option: RedundancyOption | None) -> KvPoolEstimate:
-    segments = local_ranks + count_dead_ranks(local_ranks, option.survive_losses if option else 1)
-    return KvPoolEstimate(rank_bytes, rank_bytes * segments, segments, int(option.kv_bytes * shards) if option else 0)

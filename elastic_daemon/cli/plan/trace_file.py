@@ -1,4 +1,4 @@
-"""Reads a load trace: a CSV file with one row per minute, as a script or a spreadsheet in any locale saves it."""
+"""Reads a load trace: CSV as Grafana, a script or a spreadsheet in any locale saves it, or Prometheus's JSON."""
 
 from __future__ import annotations
 
@@ -6,18 +6,22 @@ import csv
 import io
 import math
 import re
+from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from elastic_daemon.cli.plan.trace_prometheus import parse_range_query
+from elastic_daemon.cli.plan.trace_series import OUTPUT, PROMPT, find_kind, normalize_name, to_load, to_minutes
 from elastic_daemon.errors import ConfigError
 from watchdog.system.text_files import TextFileError, read_text
 
-REQUIRED_COLUMNS: Final = ("minute", "prompt_tokens", "output_tokens")
-COLUMNS: Final = (*REQUIRED_COLUMNS, "requests")
+TIME, MINUTE = "time", "minute"
+TIME_NAMES: Final = (MINUTE, TIME, "timestamp", "datetime", "date")
+REQUIRED_COLUMNS: Final = (TIME, PROMPT, OUTPUT)
 DELIMITERS: Final = ",;\t|"
-
-OUTPUT_TOKEN_WORK: Final = 4
-"""The work of an output token, in prompt tokens."""
+DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+MIN_UNIX_MILLISECONDS: Final = 1e11
 
 NUMBER_FORMATS: Final = {
     decimal: re.compile(
@@ -38,37 +42,56 @@ def read_trace(path: Path) -> list[float]:
     """Return the work of each minute, in prompt tokens. Raises ConfigError, with the line if there is one."""
     try:
         # Only numbers and column names count, so the other cells may be in any code page.
-        return parse_trace(read_text(path, errors="surrogateescape").replace(CODE_PAGE_NO_BREAK_SPACE, " "))
+        text = read_text(path, errors="surrogateescape").replace(CODE_PAGE_NO_BREAK_SPACE, " ")
+        return parse_range_query(text) if re.match(r'\s*(\{\s*"|\[\s*[{\]])', text) else parse_trace(text)
     except OSError as error:
         raise ConfigError(f"--trace {path}: {error.strerror}") from error
     except TextFileError as error:
-        raise ConfigError(f"--trace {path}: line {error.line}: {error}") from error
+        raise ConfigError(f"--trace {path}: {f'line {error.line}: ' if error.line else ''}{error}") from error
 
 
 def parse_trace(text: str) -> list[float]:
     """Return the work of each minute. Raises TextFileError."""
-    rows = _read_rows(text)
+    names, rows = _read_rows(text)
+    times = [(line, cells.pop(TIME)) for line, cells in rows] if DATE.match(rows[0][1][TIME]) else None
     decimals = _decimal_separators(rows)
-    work: list[float] = []
-    previous = None
-    for line, cells in rows:
-        values = {column: _value(line, column, cell, decimals) for column, cell in cells.items()}
-        minute = values["minute"]
-        if not minute.is_integer() or (previous is not None and minute != previous + 1):
-            expected = "a whole minute" if previous is None else f"minute {previous + 1:.0f}"
-            raise TextFileError(f"expected {expected}, got {cells['minute']!r}: list each minute once, in order", line)
-        previous = minute
-        work.append(values["prompt_tokens"] + OUTPUT_TOKEN_WORK * values["output_tokens"])
-    if not any(work):
-        raise TextFileError(f"all token counts from here to line {rows[-1][0]} are 0, so there is no peak", rows[0][0])
-    return work
+    values = [{column: _value(line, column, cell, decimals) for column, cell in cells.items()} for line, cells in rows]
+    if times is not None:
+        seconds = [_parse_date(line, cell) for line, cell in times]
+    else:
+        unit = 60 if names[TIME] == MINUTE else 1e-3 if values[0][TIME] >= MIN_UNIX_MILLISECONDS else 1
+        seconds = [row[TIME] * unit for row in values]
+    step_s = _find_step([line for line, _ in rows], seconds)
+    try:
+        prompt, output = (to_load(names[kind], [row[kind] for row in values]) for kind in (PROMPT, OUTPUT))
+        return to_minutes(prompt, output, step_s)
+    except ValueError as error:
+        raise TextFileError(str(error), rows[0][0]) from error
 
 
-def _read_rows(text: str) -> list[Row]:
+def _parse_date(line: int, cell: str) -> float:
+    try:
+        moment = datetime.fromisoformat(cell)
+    except ValueError as error:
+        raise TextFileError(f"expected a time such as 2026-12-01 08:30:00, got {cell!r}", line) from error
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+
+
+def _find_step(lines: list[int], seconds: list[float]) -> float:
+    steps = [round(after - before, 3) for before, after in pairwise(seconds)]
+    for line, step in zip(lines[1:], steps, strict=True):
+        if step <= 0 or step != steps[0]:
+            advice = "list each time once, oldest first, at a regular step, and in UTC across a change of the clocks"
+            raise TextFileError(f"this row is {step:g} s after the previous one: {advice}", line)
+    return steps[0] if steps else 60.0
+
+
+def _read_rows(text: str) -> tuple[dict[str, str], list[Row]]:
+    """Return the names that the header has for the columns, and the rows."""
     lines = io.StringIO(text).readlines()
     header_line, delimiter, header = _find_header(lines)
     named = max(index for index, name in enumerate(header) if name) + 1
-    positions = {column: header.index(column) for column in COLUMNS if column in header}
+    positions = {column: index for index, name in enumerate(header) if (column := _find_column(name, header))}
     reader = csv.reader(lines[header_line:], delimiter=delimiter, skipinitialspace=True)
     rows: list[Row] = []
     line = header_line + 1
@@ -89,7 +112,13 @@ def _read_rows(text: str) -> list[Row]:
         raise TextFileError("no rows follow the header", header_line)
     if len(list(csv.reader([*lines[rows[-1][0] - 1 :], "end"], delimiter=delimiter, skipinitialspace=True))[-1]) > 1:
         raise TextFileError("a quote is never closed", rows[-1][0])
-    return rows
+    return {column: header[index] for column, index in positions.items()}, rows
+
+
+def _find_column(name: str, header: list[str]) -> str | None:
+    if name == "requests":  # unused, but its numbers show how the file writes them
+        return name
+    return TIME if name == next((one for one in TIME_NAMES if one in header), None) else find_kind(name)
 
 
 def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
@@ -98,11 +127,12 @@ def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
     for line, text in enumerate(lines, 1):
         for delimiter in DELIMITERS:
             cells = next(csv.reader([text[: csv.field_size_limit()]], delimiter=delimiter, skipinitialspace=True))
-            names = ["_".join(re.findall(r"[^\W_]+", cell.lower())) for cell in cells]
-            found = set(REQUIRED_COLUMNS).intersection(names)
+            names = list(map(normalize_name, cells))
+            columns = [_find_column(name, names) for name in names]
+            found = set(REQUIRED_COLUMNS).intersection(filter(None, columns))
             if len(found) == len(REQUIRED_COLUMNS):
-                if repeated := [column for column in COLUMNS if names.count(column) > 1]:
-                    raise TextFileError(f"the column {repeated[0]} appears twice", line)
+                if repeated := [column for column in REQUIRED_COLUMNS if columns.count(column) > 1]:
+                    raise TextFileError(f"several columns hold {repeated[0]}: export one, such as their sum()", line)
                 return line, delimiter, names
             if len(found) > len(closest):
                 closest, closest_line = found, line
@@ -117,7 +147,7 @@ def _decimal_separators(rows: list[Row]) -> list[str]:
         for column, cell in cells.items():
             fitting = [decimal for decimal, pattern in NUMBER_FORMATS.items() if pattern.fullmatch(cell)]
             if not fitting:
-                raise TextFileError(f"{column}: expected a number, got {cell!r}", line)
+                raise TextFileError(f"{column}: expected a plain number, got {cell!r}", line)
             if len(fitting) < len(decimals):
                 decimals, evidence = fitting, f"{cell!r} in line {line}"
             elif len(fitting) == 1 and fitting != decimals:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from html import escape
 from typing import Final
 
-from elastic_daemon.cli.commands.trace_replay import Minute
+from elastic_daemon.cli.plan.trace_replay import Minute
 
 WIDTH: Final = 1000
 HEIGHT: Final = 380

@@ -1,0 +1,1 @@
+"""`elastic-daemon plan`: sizes a deployment without a GPU, a daemon or vLLM."""

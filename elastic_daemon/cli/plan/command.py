@@ -1,0 +1,95 @@
+"""`elastic-daemon plan`: reads a model's sizes, and prints the recommended deployment with its alternatives."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from elastic_daemon.checkpoint.size import hub
+from elastic_daemon.checkpoint.size.estimate import ModelSize, load_text_config, read_model_size, read_tensor_sizes
+from elastic_daemon.checkpoint.size.kv_cache import KvCacheSize, estimate_kv_cache, stores_fp8_kv
+from elastic_daemon.checkpoint.size.moe_workspace import MoeWorkspace
+from elastic_daemon.cli.console import make_console
+from elastic_daemon.cli.plan.arguments import DEFAULT_RECOVERY_S, KV_VALUE_BYTES
+from elastic_daemon.cli.plan.autoscaling import plan_autoscaling
+from elastic_daemon.cli.plan.launch import make_helm_values, make_serve_command
+from elastic_daemon.cli.plan.layout import Layout, requested_goal
+from elastic_daemon.cli.plan.memory import Workload, estimate_host_memory, estimate_kv_pool
+from elastic_daemon.cli.plan.recommendation import Planner
+from elastic_daemon.cli.plan.redundancy import GIB, FailureModel, estimate_restart, list_options
+from elastic_daemon.cli.plan.report import Launch, Plan, to_json
+from elastic_daemon.cli.plan.text import render_plan
+from elastic_daemon.controller.placement import PlacementError
+from elastic_daemon.errors import ConfigError
+from watchdog.system.terminal import print_error
+
+
+def run_plan(args: argparse.Namespace) -> int:
+    """Return 0 if a deployment can be recommended, else 1. Raises ConfigError for a bad model or number."""
+    try:
+        plan = make_plan(args)
+    except PlacementError as error:
+        raise ConfigError(str(error)) from error
+    if args.json:
+        print(json.dumps(to_json(plan), indent=2))
+    else:
+        console = make_console()
+        for part in render_plan(plan):
+            console.print(part, soft_wrap=True)  # so that a command can be copied
+    return 0 if plan.chosen else 1
+
+
+def make_plan(args: argparse.Namespace) -> Plan:
+    layout, gpu_bytes = Layout.from_arguments(args), args.gpu_memory * GIB
+    requested = requested_goal(args, layout)
+    model, config = _read_model(args)
+    restart = estimate_restart(model, gpu_bytes, layout.shards, config) if layout.ranks == 1 else None
+    if (recovery_s := args.recovery_seconds) is None:
+        recovery_s = restart.seconds if restart else DEFAULT_RECOVERY_S
+    failures = FailureModel(args.mtbf_hours, args.repair_hours, recovery_s)
+    options = list_options(model, layout.ranks, gpu_bytes, failures, layout.shards, config)
+    planner = Planner(model, layout, gpu_bytes, failures, _read_workload(args, config), args.max_model_len is None)
+    chosen = planner.recommend(requested, options)
+    goal = chosen.goal if chosen else requested
+    cache_bytes = chosen.capacity.kv_cache_bytes if chosen else 0.0
+    pool = estimate_kv_pool(int(args.kv_pool_size * GIB), layout, goal.losses if goal else 1, cache_bytes)
+    plan = Plan(planner, options, requested, chosen, restart, pool, plan_autoscaling(args, planner, goal))
+    if chosen is None:
+        return plan
+    host = estimate_host_memory(model, layout, chosen.option, pool.bytes_per_node)
+    launch = Launch(host, make_serve_command(args, layout, chosen), make_helm_values(args, layout, chosen, host))
+    return replace(plan, launch=launch)
+
+
+def _read_model(args: argparse.Namespace) -> tuple[ModelSize, dict[str, Any]]:
+    """Return the sizes and the normalized configuration of MODEL, or else those of the four size flags."""
+    if args.model is None:
+        sizes = {name: getattr(args, name) for name in ("experts", "layers", "expert_bytes", "other_bytes")}
+        if missing := [f"--{name.replace('_', '-')}" for name, size in sizes.items() if size is None]:
+            raise ConfigError(f"pass either MODEL (a directory or Hugging Face id) or {', '.join(missing)}")
+        return ModelSize(**sizes), {}
+    if args.experts is not None or args.layers is not None:
+        raise ConfigError("--experts and --layers cannot be combined with MODEL")
+    is_remote = hub.is_hub_id(args.model)
+    directory = hub.download_config(args.model, args.revision) if is_remote else Path(args.model)
+    config, tensors = load_text_config(directory), list(read_tensor_sizes(directory))
+    if is_remote and not tensors and None in (args.expert_bytes, args.other_bytes):
+        try:
+            tensors = hub.fetch_tensor_sizes(args.model, directory.name)
+        except ConfigError as error:
+            print_error(f"elastic-daemon: {error}; computing them from config.json")
+    return read_model_size(directory, args.expert_bytes, args.other_bytes, tensors=tensors), config
+
+
+def _read_workload(args: argparse.Namespace, config: dict[str, Any]) -> Workload:
+    value_bytes = KV_VALUE_BYTES.get(args.kv_cache_dtype, 1 if stores_fp8_kv(config) else 2)
+    given = KvCacheSize(args.kv_bytes_per_token) if args.kv_bytes_per_token else None
+    return Workload(
+        workspace=MoeWorkspace.from_config(config, args.data_parallel_size),
+        kv_cache=given or estimate_kv_cache(config, args.tensor_parallel_size, value_bytes),
+        max_model_len=args.max_model_len or config.get("max_position_embeddings"),
+        batched_tokens=args.max_num_batched_tokens,
+    )

@@ -1,0 +1,66 @@
+"""Writes a recommendation as a `serve` command and as values of the Helm chart."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import shlex
+from typing import Any, Final
+
+from elastic_daemon.cli.plan.layout import Layout
+from elastic_daemon.cli.plan.memory import HostMemory
+from elastic_daemon.cli.plan.recommendation import Recommendation
+from elastic_daemon.cli.plan.redundancy import GIB
+
+START_TIMEOUT_S: Final = 1800
+"""A first start compiles kernels, and a large model can take minutes to show progress."""
+
+HEAD_ADDRESS: Final = "HEAD_IP:7700"
+
+
+def make_serve_command(args: argparse.Namespace, layout: Layout, chosen: Recommendation) -> str:
+    goal = chosen.goal
+    flags: dict[str, object] = {"--device": "cuda", "--data-parallel-size": layout.ranks}
+    if layout.shards > 1:
+        flags["--tensor-parallel-size"] = layout.shards
+    flags |= {"--survive-hosts": goal.hosts} if goal.hosts else {"--survive-losses": goal.losses}
+    if layout.nodes > 1:
+        flags |= {"--local-ranks": layout.local_ranks, "--ranks-per-host": layout.ranks_per_host}
+        flags |= {"--hosts-listen": HEAD_ADDRESS, "--hosts-key": "hosts.pem"}
+    if layout.min_ranks < layout.ranks:
+        flags |= {"--autoscale": "on", "--autoscale-min-ranks": layout.min_ranks}
+    flags |= {"--start-timeout": START_TIMEOUT_S, **_common_flags(args, chosen)}
+    words = (str(word) for flag in flags.items() for word in flag if word is not None)
+    return shlex.join(("elastic-daemon", "serve", args.model or "MODEL", *words))
+
+
+def make_helm_values(
+    args: argparse.Namespace, layout: Layout, chosen: Recommendation, host: HostMemory
+) -> dict[str, Any] | None:
+    """Return None for what the chart does not run, such as unequal nodes, or several that cannot lose one."""
+    goal, shards, flags = chosen.goal, layout.shards, _common_flags(args, chosen)
+    values: dict[str, Any] = {"model": args.model or "MODEL", "gpus": layout.ranks * shards}
+    if shards > 1:
+        values["tensorParallelSize"] = shards
+    if layout.nodes == 1 and (layout.min_ranks > 1 or layout.ranks == 1):
+        flags = {"--survive-losses": goal.losses, **flags}
+    elif not goal.hosts or layout.local_ranks or math.gcd(layout.ranks, layout.min_ranks) % layout.ranks_per_host:
+        return None
+    else:
+        values |= {"gpusPerNode": layout.ranks_per_host * shards, "surviveNodes": goal.hosts}
+    if layout.min_ranks < layout.ranks:
+        values["autoscale"] = {"mode": "on", "minGpus": layout.min_ranks * shards}
+    values["extraArgs"] = [flag if value is None else f"{flag}={value}" for flag, value in flags.items()]
+    requests = {"cpu": layout.largest_node * shards + 1, "memory": f"{math.ceil(host.recommended_bytes / GIB)}Gi"}
+    return values | {"worker": {"resources": {"requests": requests}}}
+
+
+def _common_flags(args: argparse.Namespace, chosen: Recommendation) -> dict[str, object]:
+    capacity = chosen.capacity
+    flags: dict[str, object] = {"--max-model-len": capacity.max_model_len} if capacity.max_model_len else {}
+    flags["--max-num-batched-tokens"] = capacity.batched_tokens
+    if args.kv_cache_dtype != "auto":
+        flags["--kv-cache-dtype"] = args.kv_cache_dtype
+    if args.kv_pool_size:
+        flags |= {"--kv-pool-size": f"{args.kv_pool_size:g}", "--experimental": None}
+    return flags | ({"--revision": args.revision} if args.revision else {})

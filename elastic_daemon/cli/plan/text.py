@@ -1,0 +1,202 @@
+"""Renders a plan for the terminal: the alternatives, the recommendation, and how to start it."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator
+from typing import Final
+
+import yaml
+from rich.table import Table
+from rich.text import Text
+
+from elastic_daemon.cli.console import escaped_text, format_duration
+from elastic_daemon.cli.plan.autoscaling import describe_saving
+from elastic_daemon.cli.plan.launch import HEAD_ADDRESS
+from elastic_daemon.cli.plan.recommendation import Recommendation
+from elastic_daemon.cli.plan.redundancy import GIB, RedundancyOption, RestartEstimate
+from elastic_daemon.cli.plan.report import Launch, Plan
+
+MIB: Final = 2**20
+USUAL_NODE_GPUS: Final = 8
+WARNING: Final = "bold red"
+
+
+def render_plan(plan: Plan) -> Iterator[Text | Table]:
+    model, layout, failures = plan.planner.model, plan.planner.layout, plan.planner.failures
+    yield Text(
+        f"{model.experts} experts in {model.layers} layers, {model.expert_bytes / MIB:,.3g} MiB each, "
+        f"{model.other_bytes / GIB:,.3g} GiB of other weights; {layout.ranks * layout.shards} GPUs"
+    )
+    yield Text(
+        f"a GPU fails every {failures.mtbf_hours:,.0f} h and is repaired in {failures.repair_hours:,.0f} h; a recovery "
+        f"takes {failures.recovery_s:g} s; the availability leaves out failures of nodes and software"
+    )
+    if layout.shards > 1 and plan.restart is None:
+        yield Text(f"a failed GPU takes down its whole rank of {layout.shards} GPUs, so losses count ranks")
+    yield _options_table(plan)
+    yield Text()
+    if plan.chosen is None:
+        yield _describe_failure(plan)
+    elif plan.restart is not None:
+        yield _describe_restart(plan.restart, layout.shards, failures.recovery_s)
+    else:
+        yield _describe_choice(plan.chosen)
+    yield from _describe_node_loss(plan)
+    yield from _describe_autoscaling(plan)
+    if plan.chosen is not None and plan.launch is not None:
+        yield from _describe_capacity(plan, plan.chosen)
+        yield from _describe_host_memory(plan, plan.launch)
+        yield from _describe_launch(plan.launch, layout.nodes > 1)
+
+
+def _select_rows(plan: Plan) -> list[RedundancyOption]:
+    """Leave out the rows that only cost memory, because recoveries already cause most of the downtime."""
+    enough = next((n for n, one in enumerate(plan.options) if one.no_capacity <= one.pauses), len(plan.options))
+    rows = [*plan.options[: enough + 2], *([plan.chosen.option] if plan.chosen else [])]
+    return sorted({row.slots_per_rank: row for row in reversed(rows)}.values(), key=lambda row: row.slots_per_rank)
+
+
+def _options_table(plan: Plan) -> Table:
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for column in (
+        *("survive losses", "slots per rank", "redundant experts", "weights GiB", "left GiB"),
+        *("expert safety", "KV cache tokens", "availability", "down per year"),
+    ):
+        table.add_column(column, justify="right")
+    for option in _select_rows(plan):
+        capacity = plan.planner.estimate_capacity(option)
+        tokens = capacity.count_tokens(plan.planner.layout.ranks)
+        is_chosen = plan.chosen is not None and option.slots_per_rank == plan.chosen.option.slots_per_rank
+        table.add_row(
+            str(option.survive_losses),
+            str(option.slots_per_rank),
+            str(option.redundant_experts),
+            format_gib(option.weight_bytes),
+            format_gib(option.kv_bytes) if option.fits else "-",
+            str(option.expert_safety),
+            "does not fit" if not capacity.fits else "unknown" if tokens is None else f"{tokens:,}",
+            format_availability(option.unavailability),
+            format_duration(option.downtime_s_per_year) if option.downtime_s_per_year >= 1 else "< 1 s",
+            style="bold green" if is_chosen else None if capacity.fits else "dim",
+        )
+    return table
+
+
+def format_gib(size: float) -> str:
+    return f"{size / GIB:,.1f}" if size >= GIB else f"{size / GIB:.2g}"
+
+
+def format_availability(unavailability: float) -> str:
+    """Format the availability as a percentage with two digits after its nines."""
+    percent_down = 100 * unavailability
+    digits = 2
+    while digits < 12 and percent_down < 10 ** (1 - digits):
+        digits += 1
+    return f"{100 - percent_down:.{digits}f}%"
+
+
+def _describe_failure(plan: Plan) -> Text:
+    fixes = "use more or larger GPUs" + ("" if plan.planner.may_shorten else ", or a smaller --max-model-len")
+    if plan.requested is None:
+        return Text(f"recommended: nothing fits; {fixes}", style=WARNING)
+    weights = format_gib(plan.planner.size(plan.requested).option.weight_bytes)
+    return Text(f"that redundancy does not fit, with {weights} GiB of weights per GPU; lower it, or {fixes}", WARNING)
+
+
+def _describe_restart(restart: RestartEstimate, shards: int, recovery_s: float) -> Text:
+    fallback = f"restarts on {restart.gpus} of its {shards} GPUs" if restart.gpus else "is down until the repair"
+    return Text(
+        f"after a GPU failure, a single rank restarts with a spare GPU; without a spare it {fallback}\n"
+        f"a restart takes about {recovery_s:g} s; requests resume afterwards if --hold-timeout is longer"
+    )
+
+
+def _describe_choice(chosen: Recommendation) -> Text:
+    goal = chosen.goal
+    flag = f"--survive-hosts {goal.hosts}" if goal.hosts else f"--survive-losses {goal.losses}"
+    note = "; some experts have no replica, so a recovery loads them from host memory or disk"
+    return Text(f"recommended: {flag}{'' if chosen.option.expert_safety else note}", style="bold")
+
+
+def _describe_node_loss(plan: Plan) -> Iterator[Text]:
+    layout, node_loss = plan.planner.layout, plan.planner.size_for_node_loss()
+    if node_loss is None:
+        guess = "; for several nodes, pass --ranks-per-host" if layout.ranks * layout.shards > USUAL_NODE_GPUS else ""
+        subject = "all ranks are on one node" if layout.nodes == 1 else "at the minimum size, one node has all ranks"
+        yield Text(f"{subject}: a node failure, which a GPU falling off the bus can cause, stops serving{guess}")
+    elif plan.chosen is not None and plan.chosen.option.slots_per_rank < node_loss.option.slots_per_rank:
+        option, left = node_loss.option, f"{format_gib(node_loss.capacity.kv_cache_bytes)} GiB for the KV cache"
+        outcome = f"leaves {left}" if node_loss.capacity.fits else "does not fit, so add nodes"
+        yield Text(
+            f"this does not survive the loss of a node: --survive-hosts 1 needs {option.slots_per_rank} slots "
+            f"and {format_gib(option.weight_bytes)} GiB of weights per GPU, which {outcome}",
+            style=WARNING,
+        )
+
+
+def _describe_autoscaling(plan: Plan) -> Iterator[Text]:
+    if (scaling := plan.autoscale) is None:
+        return
+    yield Text(
+        f"autoscaling between {scaling.min_ranks} and {plan.planner.layout.ranks} ranks, surviving "
+        f"{scaling.survive_losses} at the minimum: {scaling.option.slots_per_rank} slots per rank instead of "
+        f"{scaling.fixed.slots_per_rank}, or {format_gib(scaling.extra_weight_bytes)} GiB more per GPU at every size"
+    )
+    if plan.chosen is None:
+        yield Text("a higher --autoscale-min-ranks needs less memory")
+    if scaling.summary:
+        yield Text(f"on {scaling.summary.minutes:,} minutes, it {describe_saving(scaling.summary)}", style="bold")
+
+
+def _describe_capacity(plan: Plan, chosen: Recommendation) -> Iterator[Text]:
+    capacity, ranks, after = chosen.capacity, plan.planner.layout.ranks, plan.ranks_after_loss
+    workspace = f"{format_gib(capacity.workspace_bytes)} GiB" if capacity.workspace_bytes else "an unknown size"
+    yield Text(
+        f"each GPU: {format_gib(chosen.option.weight_bytes)} GiB of weights, {workspace} of MoE workspace at "
+        f"--max-num-batched-tokens {capacity.batched_tokens}, and {format_gib(capacity.kv_cache_bytes)} GiB of KV cache"
+    )
+    if capacity.requests is None:
+        missing = "--max-model-len" if plan.planner.workload.kv_cache else "--kv-bytes-per-token and --max-model-len"
+        yield Text(f"for the number of tokens and requests, pass {missing}")
+        return
+    for label, count in [
+        ("all ranks", ranks),
+        *([(f"after the loss, with {after} of {ranks} ranks", after)] if after else []),
+    ]:
+        yield Text(
+            f"{label}: {capacity.count_tokens(count):,} tokens of KV cache; concurrent requests of "
+            f"{capacity.max_model_len:,} tokens: {capacity.count_requests(count):,}"
+        )
+    if capacity.max_model_len != plan.planner.workload.max_model_len:
+        yield Text(f"a request of the model's {plan.planner.workload.max_model_len:,} tokens does not fit on a rank")
+
+
+def _describe_host_memory(plan: Plan, launch: Launch) -> Iterator[Text]:
+    host, pool = launch.host_memory, plan.kv_pool
+    yield Text(
+        f"host memory per node: at least {format_gib(host.required_bytes)} GiB; with "
+        f"{format_gib(host.recommended_bytes)} GiB, no recovery waits for storage"
+    )
+    useful = format_gib(pool.useful_bytes_per_rank)
+    if pool.bytes_per_rank:
+        yield Text(
+            f"KV pool: up to {format_gib(pool.bytes_per_node)} GiB of that, in {pool.segments_per_node} segments "
+            f"including those of dead ranks; more than {useful} GiB per rank is of no use"
+        )
+    else:
+        yield Text(
+            f"KV pool: off; --kv-pool-size {useful.replace(',', '')} would cover a full KV cache, with another "
+            f"{format_gib(pool.useful_bytes_per_rank * pool.segments_per_node)} GiB per node"
+        )
+
+
+def _describe_launch(launch: Launch, has_workers: bool) -> Iterator[Text]:
+    yield Text("\non the head, and then on each worker:" if has_workers else "\nto serve it:", style="bold")
+    yield escaped_text(f"  {launch.serve_command}")
+    if has_workers:
+        yield Text(f"  elastic-daemon agent {HEAD_ADDRESS} --hosts-key hosts.pem")
+    if launch.helm_values is not None:
+        yield Text("or with these Helm values:", style="bold")
+        values = yaml.safe_dump(launch.helm_values, default_flow_style=None, sort_keys=False, width=1000)
+        yield Text(textwrap.indent(values.rstrip(), "  "))
