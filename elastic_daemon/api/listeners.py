@@ -54,13 +54,13 @@ def local_url(host: str, port: int, *, secure: bool = False) -> str:
     with contextlib.suppress(ValueError):
         address = ipaddress.ip_address(host)
         if address.is_unspecified:
-            host = "127.0.0.1" if address.version == 4 else "::1"
+            host = "127.0.0.1"  # `::` includes it, and a pod without IPv6 has no ::1
     scheme = "https" if secure else "http"
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
 def bind_listener(host: str, port: int, *, listen: bool = True) -> Listener:
-    """Bind a TCP socket. `::` means all IPv4 and IPv6 addresses.
+    """Bind a TCP socket. `::` means all IPv4 and IPv6 addresses, also on a kernel without IPv6.
 
     Raise ConfigError if `host` is neither a name nor an address, and StartError if resolving or binding fails.
     """
@@ -77,6 +77,8 @@ def bind_listener(host: str, port: int, *, listen: bool = True) -> Listener:
     except OSError as error:
         if listener is not None:
             listener.close()
+        if address[0] == "::" and error.errno == errno.EAFNOSUPPORT:
+            return bind_listener("0.0.0.0", port, listen=listen)
         hint = BIND_HINTS.get(error.errno or 0, "choose another --host or --port")
         raise StartError(f"cannot listen on {host}:{port}: {error.strerror}; {hint}") from error
     return listener

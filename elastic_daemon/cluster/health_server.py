@@ -29,7 +29,7 @@ class HealthServer:
     ) -> None:
         """Bind the port on all addresses, where the kubelet can reach it. Raises StartError."""
         try:
-            self._listener = bind_listener("0.0.0.0", port)
+            self._listener = bind_listener("::", port)
         except StartError as error:
             raise StartError(f"cannot listen on --health-port {port}: {error.__cause__}") from error
         installation = compatibility.describe()  # of the running code, even after an upgrade on disk

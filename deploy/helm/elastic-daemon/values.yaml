@@ -19,6 +19,8 @@ surviveNodes: 1
 extraArgs: []
 # Variables of heads and workers, such as [{name: NCCL_DEBUG, value: WARN}].
 env: []
+# Their Secrets and ConfigMaps of variables, such as [{secretRef: {name: storage}}].
+envFrom: []
 
 # See docs/kubernetes.md#autoscaling. A rolling update can neither change minGpus nor add or remove a scaler.
 autoscale:
@@ -38,13 +40,15 @@ autoscale:
 image:
   # Required: where you pushed the image.
   repository: ""
-  # Default: the chart's version and the device, such as 0.3.0-cuda.
+  # A tag, a digest or TAG@DIGEST. Default: the chart's version and the device, such as 0.3.0-cuda.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
 # In seconds. The pods' grace periods follow from them.
 timeouts:
+  # For a starting rank to show progress, and for the workers to join. A first start compiles kernels.
+  start: 1800
   # For running requests to finish when a head or the single pod stops. Without gateways, longer ones are cut.
   shutdown: 60
   # For running requests to finish when a gateway stops. Longer ones are cut.
@@ -74,6 +78,7 @@ secrets:
 
 # The volume at /models, which also holds downloads. Default: an emptyDir, so each new pod downloads the model again.
 # Example: {persistentVolumeClaim: {claimName: models}}, with ReadWriteMany if there are several pods.
+# A claim, NFS share or host path that is not readOnly also keeps the daemon's state and compiled kernels.
 modelCache: {}
 # The size of /dev/shm, for NCCL and KV cache offloading.
 shmSize: 8Gi
@@ -96,6 +101,12 @@ worker:
   runtimeClassName: ""
   podAnnotations: {}
   podLabels: {}
+  # Any other field of the pod's spec, such as initContainers, containers (sidecars), schedulerName,
+  # topologySpreadConstraints or hostNetwork. Maps are merged and lists extended. A variable, volume or mount replaces
+  # the chart's with the same name or path. See docs/kubernetes.md#fit-a-platform.
+  podSpec: {}
+  # Likewise for the chart's container, such as envFrom, volumeMounts, securityContext or probes.
+  container: {}
 
 # With gpusPerNode: the pods without GPUs. One leads, and the others stand by. Hooks and tests are scheduled like them.
 head:
@@ -109,6 +120,8 @@ head:
   affinity: {}
   podAnnotations: {}
   podLabels: {}
+  podSpec: {}
+  container: {}
 
 # The pods that hold the clients' connections, so that requests survive the loss of a head or a daemon (docs/gateway.md).
 # A connection dies with its gateway's node, so place them on your most stable nodes, or on those of your ingress.
@@ -125,6 +138,8 @@ gateway:
   affinity: {}
   podAnnotations: {}
   podLabels: {}
+  podSpec: {}
+  container: {}
 
 upgrade:
   # Skip the pre-upgrade check, and stop all old pods before new ones start. Set it for one upgrade only.
@@ -133,6 +148,30 @@ upgrade:
 service:
   type: ClusterIP
   port: 8000
+  annotations: {}
+
+# Routes from outside the cluster. `paths` are prefixes: "/" would also publish /metrics and the control routes.
+ingress:
+  enabled: false
+  className: ""
+  hosts: []
+  paths: [/v1]
+  tls: []
+  # Allow long responses and large bodies here: see docs/api.md for the settings of proxies.
+  annotations: {}
+httpRoute:
+  enabled: false
+  parentRefs: []
+  hostnames: []
+  paths: [/v1]
+  annotations: {}
+
+# The account of workers and the single pod, for example for a cloud identity. By default it is the namespace's.
+serviceAccount:
+  create: false
+  # An existing account, unless `create` is set. Default: the release's name.
+  name: ""
+  # They imply `create` if there is no name. The heads always have their own account, NAME-head, which gets them too.
   annotations: {}
 
 podDisruptionBudget:
@@ -163,8 +202,11 @@ prometheusRule:
 extraVolumes: []
 extraVolumeMounts: []
 priorityClassName: ""
+# For all objects and pods.
+commonLabels: {}
 
-# These meet the `restricted` Pod Security Standard. Key files are readable only through fsGroup.
+# These meet the `restricted` Pod Security Standard. Key files are readable only through fsGroup. On OpenShift, the
+# ids 65532 are left out.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532

@@ -139,8 +139,7 @@ def test_single_pod(values: str, ranks: int, tmp_path: Path) -> None:
     assert ports_of(pod) == {"http": settings.port}
     _, pause = container_of(pod)["lifecycle"]["preStop"]["exec"]["command"]
     assert pod["spec"]["terminationGracePeriodSeconds"] >= int(pause) + settings.shutdown_timeout + EXIT_TIMEOUT_S
-    [service] = of_kind(values, "Service")
-    assert selected(values, service["spec"]["selector"]) == {"daemon"}
+    assert [selected(values, service["spec"]["selector"]) for service in of_kind(values, "Service")] == [{"daemon"}] * 2
 
 
 def test_cpu_mode_serves_the_bundled_model_without_gpus(tmp_path: Path) -> None:
@@ -207,7 +206,7 @@ def test_a_disruption_takes_at_most_one_head_and_one_worker(values: str) -> None
     assert budgets[1]["unhealthyPodEvictionPolicy"] == "IfHealthyBudget", "an unready worker may still hold experts"
     for name in ("head", "worker"):
         affinity = pods(values)[name]["spec"]["affinity"]["podAntiAffinity"]
-        term = affinity["requiredDuringSchedulingIgnoredDuringExecution"][-1]
+        term = affinity["requiredDuringSchedulingIgnoredDuringExecution"][0]
         assert term["topologyKey"] == "kubernetes.io/hostname"
         assert selected(values, term["labelSelector"]["matchLabels"]) == {name}
 

@@ -50,7 +50,7 @@ def obstacle(head: Head, old: str | None, new: str, *, is_down: bool = False) ->
         [(name, source)] = ((entry["name"], entry["valueFrom"]) for entry in container["env"] if "valueFrom" in entry)
         assert source["configMapKeyRef"]["name"] == config_map["metadata"]["name"]
         env[name] = config_map["data"][source["configMapKeyRef"]["key"]]
-    env["CLIENTS_URL"] = env["HEALTH_URL"] = f"http://127.0.0.1:{head.server_port}"
+    env["DAEMON_URL"] = env["HEALTH_URL"] = f"http://127.0.0.1:{head.server_port}"
     if is_down:
         env["IS_DOWN"] = "down"
     script: dict[str, Any] = {"__name__": "hook"}

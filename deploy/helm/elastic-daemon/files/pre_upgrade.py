@@ -42,7 +42,7 @@ def find_obstacle(env: dict[str, str]) -> str | None:
         return None
     old, new = json.loads(env["OLD_SETTINGS"]), json.loads(env["NEW_SETTINGS"])
     if env["IS_DOWN"]:  # the chart then replaces all pods at once
-        return "requests are served, but no pod with ranks is ready to roll" if is_serving(env["CLIENTS_URL"]) else None
+        return "requests are served, but no pod with ranks is ready to roll" if is_serving(env["DAEMON_URL"]) else None
     is_single = not old["gpusPerNode"] and not new["gpusPerNode"]  # a new single pod shares only the gateways
     old.setdefault("gateway", "off")
     changed = [name for name in (["gateway"] if is_single else new) if old.get(name, new[name]) != new[name]]

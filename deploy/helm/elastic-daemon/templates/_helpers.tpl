@@ -2,8 +2,22 @@
 {{ .Values.fullnameOverride | default .Release.Name }}
 {{- end }}
 
+{{/* YAML and --set read a tag of digits as a number. */}}
+{{- define "elastic-daemon.imageTag" -}}
+{{- $tag := .Values.image.tag | default (printf "%s-%s" .Chart.AppVersion .Values.device) }}
+{{- if kindIs "string" $tag }}{{ $tag }}{{ else }}{{ int64 $tag }}{{ end }}
+{{- end }}
+
 {{- define "elastic-daemon.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default (printf "%s-%s" .Chart.AppVersion .Values.device) }}
+{{- $tag := include "elastic-daemon.imageTag" . | trimPrefix "@" -}}
+{{ .Values.image.repository }}{{ ternary "@" ":" (regexMatch "^sha(256|512):" $tag) }}{{ $tag }}
+{{- end }}
+
+{{/* Of workers and the single pod. Empty for the namespace's default. */}}
+{{- define "elastic-daemon.serviceAccountName" -}}
+{{- with .Values.serviceAccount }}
+{{- .name | default (ternary (include "elastic-daemon.name" $) "" (not (empty (or .create .annotations)))) }}
+{{- end }}
 {{- end }}
 
 {{- define "elastic-daemon.url" -}}
@@ -17,9 +31,14 @@ http://{{ include "elastic-daemon.name" . }}.{{ .Release.Namespace }}.svc:{{ .Va
 {{- if $enabled }}true{{ end }}
 {{- end }}
 
-{{/* Bypasses the gateways. */}}
+{{/* Not empty if the clients' Service cannot be trusted to lead to a daemon, ready or not. */}}
+{{- define "elastic-daemon.hasDaemonService" -}}
+{{- if or (include "elastic-daemon.hasGateways" .) (not .Values.gpusPerNode) }}true{{ end }}
+{{- end }}
+
+{{/* Bypasses the gateways and the readiness probe. */}}
 {{- define "elastic-daemon.daemonUrl" -}}
-{{- if include "elastic-daemon.hasGateways" . -}}
+{{- if include "elastic-daemon.hasDaemonService" . -}}
 http://{{ include "elastic-daemon.name" . }}-daemon.{{ .Release.Namespace }}.svc:8000
 {{- else }}
 {{- include "elastic-daemon.url" . }}
@@ -38,16 +57,18 @@ app.kubernetes.io/instance: {{ include "elastic-daemon.name" . | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* The name, namespace and labels of an object. Takes (list $ NAME_SUFFIX). */}}
+{{/* The name, namespace and labels of an object. Takes (list $ NAME_SUFFIX MORE_LABELS...). */}}
 {{- define "elastic-daemon.metadata" -}}
-{{- $ := first . -}}
-name: {{ print (include "elastic-daemon.name" $) (last .) | quote }}
+{{- $ := first . }}
+{{- $labels := include "elastic-daemon.selector" $ | fromYaml }}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" $.Release.Service }}
+{{- $chart := print $.Chart.Name "-" ($.Chart.Version | replace "+" "_") }}
+{{- range concat (slice . 2) (list $.Values.commonLabels (dict "app.kubernetes.io/version" $.Chart.AppVersion "helm.sh/chart" $chart)) }}
+  {{- $labels = merge $labels (. | default dict) }}
+{{- end -}}
+name: {{ print (include "elastic-daemon.name" $) (index . 1) | quote }}
 namespace: {{ $.Release.Namespace | quote }}
-labels:
-  {{- include "elastic-daemon.selector" $ | nindent 2 }}
-  app.kubernetes.io/version: {{ $.Chart.AppVersion | quote }}
-  app.kubernetes.io/managed-by: {{ $.Release.Service }}
-  helm.sh/chart: {{ $.Chart.Name }}-{{ $.Chart.Version | replace "+" "_" }}
+labels: {{- toYaml $labels | nindent 2 }}
 {{- end }}
 
 {{/* The Secret that holds a key. Takes (list $ NAME_IN_VALUES). */}}
@@ -128,7 +149,7 @@ strategy:
 {{- if gt (int .Values.tensorParallelSize) 1 }}
 - --tensor-parallel-size={{ .Values.tensorParallelSize }}
 {{- end }}
-- --host=0.0.0.0
+- "--host=::"
 - --port=8000
 - --api-key-file=/etc/elastic-daemon/api-key
 - --admin-key-file=/etc/elastic-daemon/admin-key

@@ -1,14 +1,17 @@
-{{/* The fields that every pod has, including hooks. Takes (list $ POD_VALUES), such as `head`. */}}
+{{/* The fields that every pod has, including hooks. */}}
 {{- define "elastic-daemon.podBasics" -}}
-{{- $ := first . -}}
+{{- $context := .Values.podSecurityContext | default dict }}
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+  {{- /* OpenShift assigns these from the namespace's range, and rejects the image's. */}}
+  {{- range list "runAsUser" "runAsGroup" "fsGroup" }}
+    {{- if eq (int (get $context .)) 65532 }}{{ $context = omit $context . }}{{ end }}
+  {{- end }}
+{{- end -}}
 # A Service named `elastic` would set ELASTIC_PORT.
 enableServiceLinks: false
-securityContext: {{ toJson $.Values.podSecurityContext }}
-{{- with $.Values.image.pullSecrets }}
-imagePullSecrets: {{ toJson . }}
-{{- end }}
-{{- with (last .).nodeSelector }}
-nodeSelector: {{ toJson . }}
+securityContext: {{ toJson $context }}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets: {{ toJson (uniq .) }}
 {{- end }}
 {{- end }}
 
@@ -19,17 +22,22 @@ securityContext: {{ toJson .Values.securityContext }}
 terminationMessagePolicy: FallbackToLogsOnError
 {{- end }}
 
-{{/* Takes (list $ MORE_TOLERATIONS). */}}
-{{- define "elastic-daemon.tolerations" -}}
-{{- $ := first . }}
+{{- define "elastic-daemon.nodeLossTolerations" -}}
 {{- range list "unreachable" "not-ready" }}
 - key: node.kubernetes.io/{{ . }}
   operator: Exists
   effect: NoExecute
   tolerationSeconds: {{ int $.Values.timeouts.nodeLoss }}
 {{- end }}
-{{- range last . }}
-- {{ toJson . }}
+{{- end }}
+
+{{/* Home holds the state and the compile caches. It is on the model volume if that outlives a pod and can be written. */}}
+{{- define "elastic-daemon.home" -}}
+{{- $volume := pick (.Values.modelCache | default dict) "persistentVolumeClaim" "nfs" "hostPath" | values | first }}
+{{- if and $volume (not $volume.readOnly) -}}
+/models/.elastic-daemon/{{ .Release.Namespace }}/{{ include "elastic-daemon.name" . }}
+{{- else -}}
+/home/elastic
 {{- end }}
 {{- end }}
 
@@ -54,48 +62,50 @@ labels, args (YAML), keys (names in `secrets`), gpus, ports (by name), probePort
 */}}
 {{- define "elastic-daemon.pod" -}}
 {{- $ := .root }}
+{{- $pod := include "elastic-daemon.ownPod" . | fromYaml }}
+{{- with $pod.Error }}{{ fail . }}{{ end }}
+{{- $shared := dict "env" $.Values.env "envFrom" $.Values.envFrom "volumeMounts" $.Values.extraVolumeMounts }}
+{{- include "elastic-daemon.merge" (list (first $pod.spec.containers) $shared) }}
+{{- include "elastic-daemon.merge" (list $pod.spec (dict "volumes" $.Values.extraVolumes)) }}
+{{- include "elastic-daemon.customizePod" (list $ (toYaml $pod) .values) }}
+{{- end }}
+
+{{- define "elastic-daemon.ownPod" -}}
+{{- $ := .root }}
 {{- $selector := include "elastic-daemon.componentSelector" (list $ .component) | fromYaml }}
 {{- $resources := deepCopy (.values.resources | default dict) }}
-{{- $tolerations := .values.tolerations | default list }}
 {{- $hasGpus := and .gpus (eq $.Values.device "cuda") }}
 {{- if $hasGpus }}
   {{- $resources = mergeOverwrite $resources (dict "limits" (dict $.Values.gpuResource (int .gpus))) }}
-  {{- $tolerations = append $tolerations (dict "key" $.Values.gpuResource "operator" "Exists" "effect" "NoSchedule") }}
-{{- end }}
-{{- $affinity := deepCopy (.values.affinity | default dict) }}
-{{- if or $.Values.gpusPerNode (gt (int $.Values.replicas) 1) }}
-  {{- /* Two pods on one node would be lost together, and agents are named after their node. */}}
-  {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
-  {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $selector) }}
-  {{- $terms := append (dig "podAntiAffinity" $required list $affinity) $apart }}
-  {{- $affinity = mergeOverwrite $affinity (dict "podAntiAffinity" (dict $required $terms)) }}
 {{- end -}}
 metadata:
-  labels: {{- merge dict $selector (.labels | default dict) (.values.podLabels | default dict) | toYaml | nindent 4 }}
+  labels: {{ merge dict $selector (.labels | default dict) | toJson }}
   annotations:
     # Workers get most settings from the head, so nothing else would restart them for a new model.
     checksum/group: {{ include "elastic-daemon.groupSettings" $ | sha256sum | quote }}
-    {{- with .values.podAnnotations }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
 spec:
-  {{- include "elastic-daemon.podBasics" (list $ .values) | nindent 2 }}
+  {{- include "elastic-daemon.podBasics" $ | nindent 2 }}
   terminationGracePeriodSeconds: {{ .gracePeriod }}
   {{- if eq .component "head" }}
   serviceAccountName: {{ include "elastic-daemon.name" $ }}-head
   {{- else }}
   automountServiceAccountToken: false
+  {{- with include "elastic-daemon.serviceAccountName" $ }}
+  serviceAccountName: {{ quote . }}
   {{- end }}
-  {{- with $.Values.priorityClassName }}
-  priorityClassName: {{ quote . }}
   {{- end }}
-  {{- with .values.runtimeClassName }}
-  runtimeClassName: {{ quote . }}
+  {{- if or $.Values.gpusPerNode (gt (int $.Values.replicas) 1) }}
+  # Two pods on one node would be lost together, and agents are named after their node.
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ toJson $selector }}}}
   {{- end }}
-  {{- with $affinity }}
-  affinity: {{- toYaml . | nindent 4 }}
-  {{- end }}
-  tolerations: {{- include "elastic-daemon.tolerations" (list $ $tolerations) | trim | nindent 4 }}
+  tolerations:
+    {{- include "elastic-daemon.nodeLossTolerations" $ | trim | nindent 4 }}
+    {{- if $hasGpus }}
+    - {key: {{ quote $.Values.gpuResource }}, operator: Exists, effect: NoSchedule}
+    {{- end }}
   containers:
     - name: {{ .component }}
       {{- include "elastic-daemon.containerBasics" $ | nindent 6 }}
@@ -106,8 +116,12 @@ spec:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
         - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: HOME, value: /home/elastic}
+        - {name: HOME, value: {{ include "elastic-daemon.home" $ | quote }}}
         - {name: HF_HOME, value: /models/huggingface}
+        {{- if ne .component "worker" }}
+        # Not a flag, so that one in extraArgs or a variable in env takes precedence.
+        - {name: ELASTIC_START_TIMEOUT, value: {{ int $.Values.timeouts.start | quote }}}
+        {{- end }}
         # For commands in `kubectl exec`.
         - {name: RUNTIME_DIRECTORY, value: /run/elastic/daemon}
         {{- if not $hasGpus }}
@@ -116,9 +130,6 @@ spec:
         {{- end }}
         {{- with $.Values.secrets.huggingFaceToken }}
         - {name: HF_TOKEN, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: token}}}
-        {{- end }}
-        {{- range concat ($.Values.env | default list) (.values.env | default list) }}
-        - {{ toJson . }}
         {{- end }}
       ports:
         {{- range $name, $port := .ports }}
@@ -154,43 +165,53 @@ spec:
         - {name: run, mountPath: /run/elastic}
         - {name: tmp, mountPath: /tmp}
         - {name: home, mountPath: /home/elastic}
-        {{- range $.Values.extraVolumeMounts }}
-        - {{ toJson . }}
-        {{- end }}
   volumes:
     - {{- include "elastic-daemon.keysVolume" (prepend .keys $) | nindent 6 }}
     - {{ merge (dict "name" "models") ($.Values.modelCache | default (dict "emptyDir" dict)) | toJson }}
-    - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ $.Values.shmSize }}}}
+    - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ toJson $.Values.shmSize }}}}
     # Heartbeats, expert copies and, if it is larger than /dev/shm, the KV pool. They stay within the memory limit.
     - {name: run, emptyDir: {medium: Memory}}
     - {name: tmp, emptyDir: {}}
     - {name: home, emptyDir: {}}
-    {{- range $.Values.extraVolumes }}
-    - {{ toJson . }}
-    {{- end }}
 {{- end }}
 
-{{/* The start of the spec of a hook's pod, up to its container's command. Takes (list $ SCRIPT). */}}
+{{/*
+The pod template of a hook. Takes (list $ COMPONENT SCRIPT MORE), where MORE has its `container` and `spec` as YAML.
+
+It has the metadata and placement of the heads or the single pod. Affinity to other pods would leave it pending, and
+sidecars would keep it from finishing.
+*/}}
 {{- define "elastic-daemon.scriptPod" -}}
+{{- $ := first . }}
+{{- $like := ternary $.Values.head $.Values.worker (gt (int $.Values.gpusPerNode) 0) }}
+{{- $values := pick $like "nodeSelector" "tolerations" "runtimeClassName" "podLabels" "podAnnotations" }}
+{{- $spec := pick ($like.podSpec | default dict) "nodeSelector" "tolerations" "runtimeClassName" "schedulerName" "priorityClassName" "securityContext" "imagePullSecrets" "dnsConfig" "hostAliases" | deepCopy }}
+{{- range list $like.affinity ($like.podSpec).affinity }}
+  {{- include "elastic-daemon.merge" (list $spec (dict "affinity" (pick (. | default dict) "nodeAffinity"))) }}
+{{- end }}
+{{- $more := last . | fromYaml }}
+{{- include "elastic-daemon.merge" (list $spec $more.spec) }}
+{{- $values = merge (dict "podSpec" $spec "container" $more.container) $values }}
+{{- include "elastic-daemon.customizePod" (list $ (include "elastic-daemon.ownScriptPod" .) $values) }}
+{{- end }}
+
+{{- define "elastic-daemon.ownScriptPod" -}}
 {{- $ := first . -}}
-{{- $values := ternary $.Values.head $.Values.worker (gt (int $.Values.gpusPerNode) 0) -}}
-{{ include "elastic-daemon.podBasics" (list $ $values) }}
-restartPolicy: Never
-automountServiceAccountToken: false
-tolerations:
-  - {key: {{ $.Values.gpuResource }}, operator: Exists, effect: NoSchedule}
-  {{- range $values.tolerations }}
-  - {{ toJson . }}
-  {{- end }}
-containers:
-  - name: check
-    {{- include "elastic-daemon.containerBasics" $ | nindent 4 }}
-    resources:
-      requests: {cpu: 50m, memory: 128Mi}
-      limits: {memory: 1Gi}
-    command:
-      - python
-      - -c
-      - |
-        {{- $.Files.Get (last .) | trim | nindent 8 }}
+metadata:
+  labels: {{- include "elastic-daemon.componentSelector" (list $ (index . 1)) | nindent 4 }}
+spec:
+  {{- include "elastic-daemon.podBasics" $ | nindent 2 }}
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  tolerations:
+    - {key: {{ quote $.Values.gpuResource }}, operator: Exists, effect: NoSchedule}
+  containers:
+    - name: check
+      {{- include "elastic-daemon.containerBasics" $ | nindent 6 }}
+      resources:
+        requests: {cpu: 50m, memory: 128Mi}
+        limits: {memory: 1Gi}
+      command: [python, -c, {{ $.Files.Get (index . 2) | toJson }}]
+      env:
+        - {name: NVIDIA_VISIBLE_DEVICES, value: void}
 {{- end }}

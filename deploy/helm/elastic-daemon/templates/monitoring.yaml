@@ -6,10 +6,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  {{- include "elastic-daemon.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "elastic-daemon.metadata" (list . "" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "elastic-daemon.componentSelector" (list . (ternary "daemon" "clients" $hasGateways)) | nindent 6 }}
@@ -29,10 +26,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  {{- include "elastic-daemon.metadata" (list . "-gateway") | nindent 2 }}
-    {{- with .Values.serviceMonitor.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "elastic-daemon.metadata" (list . "-gateway" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "elastic-daemon.componentSelector" (list . "clients") | nindent 6 }}
@@ -48,10 +42,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  {{- include "elastic-daemon.metadata" (list . "") | nindent 2 }}
-    {{- with .Values.prometheusRule.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- include "elastic-daemon.metadata" (list . "" .Values.prometheusRule.labels) | nindent 2 }}
 spec:
   {{- $groups := (.Files.Get "files/alerts.yml" | fromYaml).groups }}
   {{- if .Values.serviceMonitor.enabled }}

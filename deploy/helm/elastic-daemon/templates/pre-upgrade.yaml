@@ -1,4 +1,16 @@
+{{- define "elastic-daemon.upgradeHook" -}}
 {{- $name := include "elastic-daemon.name" . -}}
+container:
+  env:
+    - name: OLD_SETTINGS
+      valueFrom:
+        configMapKeyRef: {name: {{ $name }}-group, key: settings, optional: true}
+    - {name: NEW_SETTINGS, value: {{ include "elastic-daemon.groupSettings" . | quote }}}
+    - {name: IS_DOWN, value: {{ include "elastic-daemon.isDown" . | quote }}}
+    - {name: DAEMON_URL, value: {{ include "elastic-daemon.daemonUrl" . | quote }}}
+    - {name: HEALTH_URL, value: "http://{{ $name }}-agents.{{ .Release.Namespace }}.svc:8001"}
+{{- end -}}
+
 # The hook runs before this is updated, and so reads the settings of the running pods.
 apiVersion: v1
 kind: ConfigMap
@@ -20,17 +32,5 @@ spec:
   backoffLimit: 0
   ttlSecondsAfterFinished: 3600
   template:
-    metadata:
-      labels: {{- include "elastic-daemon.componentSelector" (list . "upgrade") | nindent 8 }}
-    spec:
-      {{- include "elastic-daemon.scriptPod" (list . "files/pre_upgrade.py") | nindent 6 }}
-          env:
-            - name: OLD_SETTINGS
-              valueFrom:
-                configMapKeyRef: {name: {{ $name }}-group, key: settings, optional: true}
-            - {name: NEW_SETTINGS, value: {{ include "elastic-daemon.groupSettings" . | quote }}}
-            - {name: IS_DOWN, value: {{ include "elastic-daemon.isDown" . | quote }}}
-            - {name: CLIENTS_URL, value: {{ include "elastic-daemon.url" . | quote }}}
-            - {name: HEALTH_URL, value: "http://{{ $name }}-agents.{{ .Release.Namespace }}.svc:8001"}
-            - {name: NVIDIA_VISIBLE_DEVICES, value: void}
+    {{- include "elastic-daemon.scriptPod" (list . "upgrade" "files/pre_upgrade.py" (include "elastic-daemon.upgradeHook" .)) | nindent 4 }}
 {{- end }}

@@ -1,9 +1,22 @@
+{{- $name := include "elastic-daemon.name" . }}
+{{- $account := .Values.serviceAccount }}
+{{- if or $account.create (and $account.annotations (not $account.name)) }}
+{{- $metadata := include "elastic-daemon.metadata" (list . "") | fromYaml }}
+{{- $_ := set $metadata "name" (include "elastic-daemon.serviceAccountName" .) }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- set $metadata "annotations" ($account.annotations | default dict) | toYaml | nindent 2 }}
+{{- end }}
 {{- if .Values.gpusPerNode }}
-{{- $name := include "elastic-daemon.name" . -}}
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "elastic-daemon.metadata" (list . "-head") | nindent 2 }}
+  {{- with $account.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

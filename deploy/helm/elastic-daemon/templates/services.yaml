@@ -3,8 +3,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "elastic-daemon.metadata" (list . "") | nindent 2 }}
-    app.kubernetes.io/component: clients
+  {{- include "elastic-daemon.metadata" (list . "" (dict "app.kubernetes.io/component" "clients")) | nindent 2 }}
   {{- with .Values.service.annotations }}
   annotations: {{ toJson . }}
   {{- end }}
@@ -32,19 +31,18 @@ spec:
     - {name: agents, port: 7700, targetPort: agents}
     - {name: health, port: 8001, targetPort: health}
 {{- end }}
-{{- if $hasGateways }}
+{{- if include "elastic-daemon.hasDaemonService" . }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  {{- include "elastic-daemon.metadata" (list . "-daemon") | nindent 2 }}
-    app.kubernetes.io/component: daemon
+  {{- include "elastic-daemon.metadata" (list . "-daemon" (dict "app.kubernetes.io/component" "daemon")) | nindent 2 }}
 spec:
   {{- if not .Values.gpusPerNode }}
   # Gateways choose among the pods. The leader needs a fixed address instead, because DNS would find it too late.
   clusterIP: None
   {{- end }}
-  # Gateways poll for readiness themselves.
+  # Gateways poll for readiness themselves, and the upgrade hook must find a pod that is only overloaded.
   publishNotReadyAddresses: true
   selector:
     elastic-daemon/clients: {{ quote $name }}

@@ -15,6 +15,16 @@
 {{- else if regexMatch ":[^/]*$" .Values.image.repository }}
   {{- $errors = append $errors "image.repository: put the tag, or TAG@DIGEST, in image.tag" }}
 {{- end }}
+{{- $digest := "(sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128})" }}
+{{- if not (regexMatch (printf `^(\w[\w.-]{0,127}(@%s)?|@?%s)$` $digest $digest) (include "elastic-daemon.imageTag" .)) }}
+  {{- $errors = append $errors "image.tag: expected a tag, a digest such as sha256:…, or TAG@DIGEST" }}
+{{- end }}
+{{- if and .Values.httpRoute.enabled (not .Values.httpRoute.parentRefs) }}
+  {{- $errors = append $errors "httpRoute.parentRefs: required; name the Gateway, such as [{name: public}]" }}
+{{- end }}
+{{- if and .Values.serviceAccount.name .Values.serviceAccount.annotations (not .Values.serviceAccount.create) (not $perNode) }}
+  {{- $errors = append $errors "serviceAccount.annotations: an existing account is not changed; set serviceAccount.create=true, or annotate it yourself" }}
+{{- end }}
 {{- if and (not .Values.model) (eq .Values.device "cuda") }}
   {{- $errors = append $errors "model: required; give a Hugging Face id or a directory, or set device=cpu to try the bundled model" }}
 {{- end }}
@@ -77,6 +87,39 @@
   {{- range $kind, $amounts := (get $.Values $values).resources }}
     {{- if and (kindIs "map" $amounts) (hasKey $amounts $.Values.gpuResource) }}
       {{- $errors = append $errors (printf "%s.resources.%s: remove %s, which follows from gpus and gpusPerNode" $values $kind $.Values.gpuResource) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /* Any other variable, volume or mount of the chart can be replaced by one with its name or path. */}}
+{{- $fields := dict "POD_NAME" "metadata.name" "POD_IP" "status.podIP" "NODE_NAME" "spec.nodeName" }}
+{{- $lists := dict "env" .Values.env "extraVolumes" .Values.extraVolumes "extraVolumeMounts" .Values.extraVolumeMounts }}
+{{- range $component := list "head" "worker" "gateway" }}
+  {{- $values := get $.Values $component }}
+  {{- range $path, $items := dict "env" $values.env "container.env" ($values.container).env "container.volumeMounts" ($values.container).volumeMounts "podSpec.volumes" ($values.podSpec).volumes }}
+    {{- $_ := set $lists (print $component "." $path) $items }}
+  {{- end }}
+  {{- range concat (($values.podSpec).containers | default list) (($values.podSpec).initContainers | default list) }}
+    {{- if has .name (list "head" "worker" "daemon" "gateway") }}
+      {{- $errors = append $errors (printf "%s.podSpec: %s is the chart's container; change it in %s.container" $component .name $component) }}
+    {{- end }}
+  {{- end }}
+  {{- range keys (pick ($values.container | default dict) "name" "args" "command") }}
+    {{- $errors = append $errors (printf "%s.container: remove %s; the chart depends on its own, and adds extraArgs" $component .) }}
+  {{- end }}
+{{- end }}
+{{- if (.Values.head.podSpec).serviceAccountName }}
+  {{- $errors = append $errors "head.podSpec: remove serviceAccountName, because the heads' rights are bound to their own account; see serviceAccount" }}
+{{- end }}
+{{- range $path, $items := $lists }}
+  {{- range $items }}
+    {{- $field := get $fields (toString .name) }}
+    {{- if hasSuffix "env" $path }}
+      {{- if or (eq .name "RUNTIME_DIRECTORY") (and $field (ne $field (dig "valueFrom" "fieldRef" "fieldPath" "" .))) }}
+        {{- $errors = append $errors (printf "%s: remove %s; the chart sets it, and depends on its value" $path .name) }}
+      {{- end }}
+    {{- else if or (has (clean (.mountPath | default "")) (list "/etc/elastic-daemon" "/run/elastic")) (and (not .mountPath) (has .name (list "keys" "run"))) }}
+      {{- $errors = append $errors (printf "%s: %s holds the chart's keys or sockets; choose another, and name your own keys in secrets" $path (.mountPath | default .name)) }}
     {{- end }}
   {{- end }}
 {{- end }}
