@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
@@ -19,6 +20,7 @@ from elastic_daemon.errors import ConfigError, ElasticError, describe_exception
 try:
     import httpx2
     import lightkube
+    from lightkube.config.client_adapter import verify_cluster
     from lightkube.models import authorization_v1, coordination_v1, meta_v1
     from lightkube.resources.authorization_v1 import SelfSubjectAccessReview
     from lightkube.resources.coordination_v1 import Lease as LeaseResource
@@ -50,6 +52,14 @@ def get_own_pod_name() -> str:
     return name
 
 
+def _make_tls_context(config: lightkube.KubeConfig) -> ssl.SSLContext:
+    if (current := config.get()) is None or current.user is None:
+        raise lightkube.ConfigError("there is no current context with a user")
+    context = verify_cluster(current.cluster, current.user, current.abs_file, trust_env=False)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the CAs of old EKS and MicroK8s clusters
+    return context
+
+
 class KubernetesClient:
     """A client for one namespace, with the pod's service account, or with $KUBECONFIG if that is set."""
 
@@ -60,8 +70,11 @@ class KubernetesClient:
                 config = lightkube.KubeConfig.from_file(path)
             else:
                 config = lightkube.KubeConfig.from_service_account()
+            transport = httpx2.AsyncHTTPTransport(verify=_make_tls_context(config))
             # A proxy in the environment is meant for model downloads.
-            self._client = lightkube.AsyncClient(config, field_manager="elastic-daemon", trust_env=False)
+            self._client = lightkube.AsyncClient(
+                config, field_manager="elastic-daemon", trust_env=False, transport=transport
+            )
         except (lightkube.ConfigError, KeyError, OSError, ValueError, yaml.YAMLError) as error:
             raise ConfigError(
                 "--leader-lease and --evict-workers need a pod with a mounted service account token, or $KUBECONFIG "

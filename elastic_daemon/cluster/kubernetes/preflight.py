@@ -36,6 +36,6 @@ async def check_access(lease: str | None, worker_selector: str | None) -> None:
             if worker_selector is not None:
                 await client.list_pods(worker_selector)  # the API server validates the selector
         except ApiFailure as failure:
-            if failure.status in (400, 401, 403):
+            if failure.status in (400, 401, 403) or "CERTIFICATE_VERIFY_FAILED" in str(failure):
                 raise ConfigError(str(failure)) from failure
             log.warning("kubernetes_api_failed", reason=str(failure))

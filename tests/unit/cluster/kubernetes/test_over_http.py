@@ -1,7 +1,9 @@
 """The election, the eviction and the startup check, through the client library and a fake API server."""
 
 import asyncio
+import json
 import socket
+import ssl
 import subprocess
 import sys
 from contextlib import aclosing
@@ -183,6 +185,21 @@ async def test_startup_names_what_is_wrong(api, enter, monkeypatch, environment,
     enter(environment)
     with pytest.raises(ConfigError, match=named):
         await check_access(lease, selector)
+
+
+async def test_startup_fails_if_the_api_server_cannot_be_verified(api, enter, tmp_path):
+    key, certificate = tmp_path / "key.pem", tmp_path / "certificate.pem"
+    command = f"openssl req -x509 -newkey ed25519 -nodes -subj /CN=other -keyout {key} -out {certificate}"
+    await asyncio.to_thread(subprocess.run, command.split(), check=True, capture_output=True)
+    (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(certificate, key)
+    async with await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context) as server:
+        cluster = {"name": "a", "cluster": {"server": f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"}}
+        config = {"clusters": [cluster], "users": [{"name": "a", "user": {"token": "a"}}], "current-context": "a"}
+        config["contexts"] = [{"name": "a", "context": {"cluster": "a", "user": "a"}}]
+        (tmp_path / "untrusted.yaml").write_text(json.dumps(config))
+        enter({"KUBECONFIG": str(tmp_path / "untrusted.yaml")})
+        with pytest.raises(ConfigError, match="CERTIFICATE_VERIFY_FAILED"):
+            await check_access(LEASE, WORKERS)
 
 
 async def test_startup_survives_an_outage(api):
