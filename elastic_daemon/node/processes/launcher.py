@@ -163,17 +163,16 @@ def fallback_home_env(fallback: Path) -> dict[str, str]:
     """Return variables that redirect an unwritable home, such as `/` in a container, because kernel compilers write
     there. Packages and models keep their locations: `fallback` is often in memory and too small for a download."""
     cache = Path.home() / ".cache"
-    if can_create_dir(cache.parent) and can_create_dir(cache):
-        return {}
     cache_home = os.environ.get("XDG_CACHE_HOME") or cache
     hub = Path(os.path.expanduser(os.environ.get("HF_HOME") or f"{cache_home}/huggingface"))
-    defaults = {}
-    if can_create_dir(cache):  # a mounted volume
-        defaults["XDG_CACHE_HOME"] = str(cache)
+    env, defaults = {}, {}
+    if not (can_create_dir(cache.parent) and can_create_dir(cache)):
+        env = {"HOME": str(fallback), "HF_HOME": str(hub), "PYTHONUSERBASE": site.getuserbase()}
+        if can_create_dir(cache):  # a mounted volume
+            defaults["XDG_CACHE_HOME"] = str(cache)
     if not can_create_dir(hub / "modules"):  # a model's code is copied there, even from a local directory
         defaults["HF_MODULES_CACHE"] = str(fallback / "modules")
-    unset = {name: value for name, value in defaults.items() if not os.environ.get(name)}
-    return {"HOME": str(fallback), "HF_HOME": str(hub), "PYTHONUSERBASE": site.getuserbase(), **unset}
+    return env | {name: value for name, value in defaults.items() if not os.environ.get(name)}
 
 
 def warn_if_no_home() -> None:

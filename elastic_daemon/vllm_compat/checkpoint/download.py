@@ -46,6 +46,7 @@ from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
 from elastic_daemon.vllm_compat.transient_errors import is_server_unavailable
 from elastic_daemon.wire.zygote_messages import DownloadProgress
+from watchdog.system.runtime_dir import can_create_dir
 
 log = structlog.get_logger(__name__)
 
@@ -138,10 +139,15 @@ class _DownloadMonitor:
         return _file_sizes(self._source.repo_dir.glob(PARTIAL_FILES))
 
     def _total_bytes(self) -> int:
-        try:
-            return int(indexed_bytes(self._snapshot_dir))
-        except ConfigError:
-            return 0
+        """Read the index or, for a single file, the listing that the download has cached. 0 means unknown."""
+        with contextlib.suppress(ConfigError):
+            if total := int(indexed_bytes(self._snapshot_dir)):
+                return total
+        source = self._source
+        with contextlib.suppress(CachedRepoTreeNotFoundError):
+            files = get_cached_repo_tree(source.repository, revision=source.commit, cache_dir=source.cache_dir)
+            return sum(file.size for file in files if file.path == "model.safetensors")
+        return 0
 
 
 def _file_sizes(paths: Iterable[Path]) -> dict[Path, int]:
@@ -275,18 +281,30 @@ class _CacheOnlyHfApi(HfApi):
 
 
 def use_cache_if_hub_down(args: Namespace) -> None:
-    """Use the cache in this process and its forks if the Hub is down. Raise StartError if the model is not cached."""
+    """Use the cache in this process and its forks if the Hub is down, or if nothing could be downloaded into the cache.
+
+    Raise StartError if the Hub is down and the model is not cached.
+    """
     if os.path.exists(args.model) or constants.HF_HUB_OFFLINE or envs.VLLM_USE_MODELSCOPE:
         return
+    cache = _CacheOnlyHfApi()
+    is_read_only = not args.download_dir and not can_create_dir(Path(constants.HF_HUB_CACHE))
+    with contextlib.suppress(HFValidationError):  # vLLM reports it
+        if is_read_only and cache.list_repo_files(args.model, revision=args.revision):
+            log.warning("model_cache_read_only", repository=args.model, hint="serving the cached commit")
+            return _use_only(cache)
     if not (reason := _probe_hub(args)):
         return
-    cache = _CacheOnlyHfApi()
     if not cache.list_repo_files(args.model, revision=args.revision):
         raise StartError(
             f"{args.model} is not a directory, the Hub is unreachable ({reason}), and the model is not cached in "
             f"{constants.HF_HUB_CACHE}"
         )
     log.warning("model_hub_down", repository=args.model, reason=reason, hint="serving the cached model")
+    _use_only(cache)
+
+
+def _use_only(cache: _CacheOnlyHfApi) -> None:
     patches.apply("config.hub_outage", constants, HF_HUB_OFFLINE=True)
     patches.apply("config.hub_outage", repo_utils, _hf_api=cache)
 

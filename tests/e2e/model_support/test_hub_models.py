@@ -126,6 +126,20 @@ def test_daemon_starts_from_the_cache_while_the_hub_is_down(tmp_path, mirror):
         assert_correct_output(cluster, during=lambda: kill_and_wait_for_restart(cluster, 1))
 
 
+def test_read_only_cache_serves_its_commit_after_the_branch_has_moved(tmp_path, mirror):
+    with from_hub(tmp_path, mirror) as cluster:
+        commit = cluster.health()["commit"]
+    mirror.publish(MODEL, BUNDLED_MODEL, {"model.safetensors": b"another"})
+    mount = 'mount --bind -o ro "$HF_HOME" "$HF_HOME" && exec "$@"'  # permissions would not stop root
+    wrapper = "unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"
+    if subprocess.run([*wrapper, "true"], env=os.environ | mirror.environment(tmp_path / "hf")).returncode:
+        pytest.skip("this user cannot create a mount namespace")
+    environment = mirror.environment(tmp_path / "hf")
+    with Cluster(tmp_path / "run", MODEL, *FLAGS, env=environment, warm=False, wrapper=wrapper) as cluster:
+        assert cluster.health()["commit"] == commit and cluster.logged("model_cache_read_only")
+        assert_correct_output(cluster, during=lambda: kill_and_wait_for_restart(cluster, 1))
+
+
 @pytest.mark.ci
 def test_plan_command_downloads_no_weights(tmp_path, mirror):
     def plan(model):
@@ -135,6 +149,7 @@ def test_plan_command_downloads_no_weights(tmp_path, mirror):
             [*command, "--gpu-memory", "1", "--json"], env=environment, capture_output=True, text=True
         )
 
+    mirror.publish(MODEL, BUNDLED_MODEL)
     ours, theirs = (json.loads(plan(model).stdout)["model"] for model in (str(BUNDLED_MODEL), MODEL))
     assert theirs == ours
     assert not [path for path in mirror.downloads if path.endswith(".safetensors")]

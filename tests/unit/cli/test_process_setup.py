@@ -103,6 +103,13 @@ def test_fallback_home_preserves_other_locations(clean_environment, home):
     assert fallback_home_env(Path("/spare"))["HF_HOME"] == str(home / "models")
 
 
+def test_code_of_a_model_is_not_copied_to_a_read_only_volume(clean_environment, home):
+    (volume := home / "models").mkdir()
+    clean_environment.setenv("HF_HOME", str(volume / "huggingface"))
+    clean_environment.setattr(os, "access", lambda path, _: path != volume)
+    assert fallback_home_env(Path("/spare")) == {"HF_MODULES_CACHE": "/spare/modules"}
+
+
 def test_writable_cache_volume_is_kept(clean_environment, home):
     (cache := home / ".cache").mkdir()
     clean_environment.setattr(os, "access", lambda path, _: path == cache)
