@@ -56,8 +56,9 @@ waits for a normal recovery, so keep it above a few seconds.
 RELOAD_AND_VARIABLES = """
 ## Reload
 
-On SIGHUP the daemon rereads the configuration, key and certificate files, and applies the settings marked *live*. The
-`reloaded` event lists the others in `needs_restart`. If anything is invalid, nothing changes (`reload_failed`). Flags,
+`elastic-daemon reload`, or SIGHUP, rereads the configuration, key and certificate files, and applies the settings
+marked *live*. The command prints them, and the others that changed, which `/health` and the `reloaded` event list in
+`needs_restart`. If anything is invalid, nothing changes (`reload_failed`). Flags,
 variables, running timeouts, a download's `start_timeout`, and the log level of watchdogs and agents do not change. The
 daemon stops when its terminal closes, unless it was started with `nohup` or `setsid`.
 

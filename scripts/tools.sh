@@ -27,19 +27,21 @@ if ! command -v helm >/dev/null; then
     { echo "[tools] missing: helm (install it, or run this as root with micromamba on the PATH)" >&2; exit 1; }
 fi
 
-# Only the program is unpacked, because installing the package would start a web server.
-install_nginx() (
+# Only the program is unpacked, because installing these packages would start a server.
+unpack() (
   directory=$(mktemp -d) && trap 'rm -rf "$directory"' EXIT && cd "$directory" &&
     timeout "$TIMEOUT_S" apt-get -o Acquire::Retries=3 update -qq >/dev/null &&
-    timeout "$TIMEOUT_S" apt-get -o Acquire::Retries=3 -o APT::Sandbox::User=root download -qq nginx &&
-    dpkg -x nginx_*.deb . && install usr/sbin/nginx /usr/local/bin/nginx
+    timeout "$TIMEOUT_S" apt-get -o Acquire::Retries=3 -o APT::Sandbox::User=root download -qq "$1" &&
+    dpkg -x "$1"_*.deb . && install "$2" /usr/local/bin/
 )
 
-if ! command -v nginx >/dev/null; then
-  echo "[tools] installing: nginx"
-  [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null && install_nginx ||
-    { echo "[tools] missing: nginx (install it, or run this as root on Debian or Ubuntu)" >&2; exit 1; }
-fi
+for entry in nginx:usr/sbin/nginx prometheus:usr/bin/promtool; do
+  program=${entry##*/}
+  command -v "$program" >/dev/null && continue
+  echo "[tools] installing: $program"
+  [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null && unpack "${entry%:*}" "${entry#*:}" ||
+    { echo "[tools] missing: $program (install it, or run this as root on Debian or Ubuntu)" >&2; exit 1; }
+done
 
 [ -n "$(missing)" ] || exit 0
 if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then

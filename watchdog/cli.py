@@ -27,7 +27,7 @@ from watchdog.system.import_path import prevent_shadowing_in_children
 from watchdog.system.joined_flags import describe_joined_flag
 from watchdog.system.linux import die_with_parent, has_controlling_terminal
 from watchdog.system.logs import configure_logging, log
-from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.runtime_dir import configured_runtime_dir, default_runtime_dir
 from watchdog.system.stop_signals import exit_on_stop_signal
 from watchdog.system.terminal import EscapingArgumentParser, escape_unencodable_output, print_error
 from watchdog.system.text_files import expand_user_path
@@ -118,7 +118,7 @@ def _add_run_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser
     run.add_argument(
         "--runtime-dir",
         type=expand_user_path,
-        default=default_runtime_dir(),
+        default=configured_runtime_dir() or default_runtime_dir(),
         metavar="DIR",
         help="the daemon's runtime directory (default: %(default)s)",
     )
@@ -209,7 +209,7 @@ def find_runtime_dir() -> Path:
 
 
 def status_command(args: argparse.Namespace) -> int:
-    status = read_status(args.runtime_dir or find_runtime_dir())
+    status = read_status(args.runtime_dir or configured_runtime_dir() or find_runtime_dir())
     print(json.dumps(status, indent=1) if args.json else render_status(status))
     return 1 if status["age_s"] > STATUS_STALE_S else 0
 

@@ -164,7 +164,8 @@ class WatchdogService:
 
     def on_gpus_listed(self, gpus: Mapping[str, Mapping[str, Any]], absent: Iterable[str], now: float) -> None:
         present = {
-            uuid: GpuInfo(gpu["index"], gpu["name"], tuple(gpu["missing"]), gpu["slot"]) for uuid, gpu in gpus.items()
+            uuid: GpuInfo(gpu["index"], gpu["name"], tuple(gpu["missing"]), gpu["slot"], gpu["serial"], gpu["vbios"])
+            for uuid, gpu in gpus.items()
         }
         self._tracker.update_gpu_list(present, absent, now)
         for uuid in gpus:
@@ -358,6 +359,7 @@ class WatchdogService:
             "started": round(self._started_at, 3),
             "written": round(wall_time, 3),
             "mode": self._settings.mode.value,
+            "has_gpus": self._settings.has_gpus,
             "epoch": tracker.bindings.epoch,
             "state_not_saved": self._save_error,
             "page_not_read": self._heartbeats.read_error,
@@ -398,6 +400,9 @@ class WatchdogService:
             "uuid": uuid,
             "index": gpu.index,
             "name": gpu.name,
+            "pci_address": gpu.slot,
+            "serial": gpu.serial,
+            "vbios": gpu.vbios,
             "present": uuid in self._nvml.present,
             "listening": uuid in self._nvml.listening,
             "let_go": uuid in self._nvml.detached,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from watchdog.gpu_names import resolve_gpu_uuid
 from watchdog.simulator import UNKNOWN_ERROR, GpuState, Simulator, SimulatorError, Throttle
-from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.runtime_dir import configured_runtime_dir, default_runtime_dir
 from watchdog.system.terminal import print_error
 
 Inject = Callable[[Simulator, str, argparse.Namespace], str | None]
@@ -44,7 +44,7 @@ def add_simulate_parser(subparsers: argparse._SubParsersAction[argparse.Argument
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    default = default_runtime_dir()
+    default = configured_runtime_dir() or default_runtime_dir()
     parser.add_argument(
         "--runtime-dir", type=Path, default=default, metavar="DIR", help=f"runtime directory (default: {default})"
     )

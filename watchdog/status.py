@@ -91,13 +91,17 @@ def render_status(status: dict[str, Any]) -> str:
     if page_error := status.get("page_not_read"):
         lines.append(f"NOT WATCHED: {page_error}")
     driver = status["driver"]
-    lines.append(", ".join(filter(None, (f"driver {driver['version'] or 'not yet known'}", driver["trouble"]))))
+    if has_gpus := status.get("has_gpus", True):
+        lines.append(", ".join(filter(None, (f"driver {driver['version'] or 'not yet known'}", driver["trouble"]))))
+    else:
+        lines.append("this node has no GPUs: run this on the worker node that `elastic-daemon status` names for a rank")
     for name, pids in driver["stuck"].items():
         lines += [f"  process {pid} is stuck in the kernel ({name})" for pid in pids]
     if not status["daemon"]["reachable"]:
         lines.append(f"daemon not reachable: {status['daemon']['error']}")
-    lines += ["", f"{'GPU':>3}  {'UUID':40}  {'VERDICT':<12}  {'TEMP':>5}  {'EVENTS':<8}  RANKS  EVIDENCE"]
-    lines += [line for gpu in status["gpus"] for line in _format_gpu(gpu)] or ["     none"]
+    if has_gpus:
+        lines += ["", f"{'GPU':>3}  {'UUID':40}  {'VERDICT':<12}  {'TEMP':>5}  {'EVENTS':<8}  RANKS  EVIDENCE"]
+        lines += [line for gpu in status["gpus"] for line in _format_gpu(gpu)] or ["     none"]
     if status["ranks"]:
         lines += ["", f"RANK  INC.  {'HEARTBEAT':<12}  {'PHASE':<10}  {'STEP':>9}  {'SILENT':>8}  VERDICT"]
         lines += [_format_rank(rank) for rank in status["ranks"]]

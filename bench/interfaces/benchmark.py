@@ -152,7 +152,7 @@ async def measure(report: InterfacesReport, args: argparse.Namespace) -> None:
     async with contextlib.AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="elastic-interfaces-")))
         key = write_key(directory / "gateway.key", secrets.token_hex())
-        stock = ServerSpec(STOCK, ServerKind.STOCK, ("--disable-uvicorn-access-log",))  # the daemon has none
+        stock = ServerSpec(STOCK, ServerKind.STOCK, ())
         ours = ServerSpec(OURS, ServerKind.DAEMON, ("--gateway-key", str(key)) if args.gateway else ())
         servers = {}
         try:

@@ -10,7 +10,13 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  - job_name: elastic-daemon  # The alerts DaemonDown and SupervisorMissing match this name.
+  - job_name: elastic-daemon  # Several alerts match this name.
     static_configs:
       - targets:
           - localhost:8000
+
+  # With gateways:
+  # - job_name: elastic-gateway
+  #   static_configs:
+  #     - targets:
+  #         - localhost:8080

@@ -22,7 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from elastic_daemon.api.error_responses import error_response
 from elastic_daemon.api.listeners import is_loopback
 from elastic_daemon.api.local_caller import find_caller_objection
-from elastic_daemon.api.paths import EXPENSIVE_PATHS, is_control_path, is_dashboard_path, needs_admin
+from elastic_daemon.api.paths import RESTRICTED_PATHS, is_control_path, is_dashboard_path, needs_admin
 from elastic_daemon.settings.schema import Settings
 
 UNAUTHENTICATED_PATHS = frozenset({"/livez", "/readyz", "/metrics"})
@@ -62,7 +62,7 @@ class AuthRules:
         """Return why a request's headers are rejected, or None. For admin routes, `check_caller` must pass too."""
         if needs_admin(method, path):
             failure = self._check_admin_key(headers.get("authorization"))
-            return failure or self._check_browser_headers(headers, has_body=path not in EXPENSIVE_PATHS)
+            return failure or self._check_browser_headers(headers, has_body=path not in RESTRICTED_PATHS)
         if path in UNAUTHENTICATED_PATHS or path == STATUS_ONLY_PATH:
             return None
         if is_dashboard_path(path) and (self.keys or self.admin_key is not None):

@@ -15,12 +15,12 @@ LIVENESS_TIMEOUT_S = 5.0
 
 READ_PATHS = PROBE_PATHS | {
     "/events", "/experts", "/experts/verify", "/operations", "/placement", "/recoveries", "/totals", "/dashboard",
-    "/is_scaling_elastic_ep",
+    "/is_scaling_elastic_ep", "/diagnostics",
 }  # fmt: skip
 """Read-only with any method. vLLM's `/is_scaling_elastic_ep` is a POST."""
-EXPENSIVE_PATHS = frozenset({"/experts/verify"})
-"""Read-only, but restricted to admins because they slow down serving."""
-CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/autoscale", "/upgrade"}
+RESTRICTED_PATHS = frozenset({"/experts/verify", "/diagnostics"})
+"""Read-only, but for admins, because they slow down serving or show the settings."""
+CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/autoscale", "/reload", "/upgrade"}
 CONTROL_TEMPLATES = frozenset({
     "/operations/{operation}", "/dashboard/{file}", "/gpus/{uuid}/release",
     "/ranks/{rank}/exclude", "/ranks/{rank}/drain", "/ranks/{rank}/release",
@@ -54,7 +54,7 @@ def is_mutating_request(method: str, path: str) -> bool:
 
 
 def needs_admin(method: str, path: str) -> bool:
-    return path in EXPENSIVE_PATHS or is_mutating_request(method, path)
+    return path in RESTRICTED_PATHS or is_mutating_request(method, path)
 
 
 def resolve_path_alias(method: str, path: str) -> str:

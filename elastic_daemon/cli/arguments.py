@@ -21,6 +21,7 @@ from elastic_daemon.cli.client_arguments import (
     parse_seconds,
 )
 from elastic_daemon.cli.plan.arguments import add_plan_command
+from elastic_daemon.errors import MANUAL_URL
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.settings.reference import SettingInfo, all_settings
 from elastic_daemon.settings.resolve import to_flag
@@ -30,14 +31,15 @@ from watchdog.system.completion import add_completion_command
 from watchdog.system.runtime_dir import default_runtime_dir
 from watchdog.system.text_files import expand_user_path
 
-SERVE_EXAMPLES = """\
+SERVE_EXAMPLES = f"""\
 examples:
   elastic-daemon serve                                   the bundled tiny MoE on four CPU ranks
   elastic-daemon serve --data-parallel-size 5 --survive-losses 3
   elastic-daemon serve ./model --data-parallel-size 6 --survive-losses 2 --max-model-len 8192
   elastic-daemon serve --autoscale on --autoscale-min-ranks 2 --max-ranks 6
   elastic-daemon serve --config elastic-daemon.toml      precedence: flags, $ELASTIC_*, file
-All other flags go to vLLM. docs/flags.md lists the unsupported ones.
+All other flags go to vLLM, except those in
+{MANUAL_URL}/docs/flags.md
 exit status: 0 stopped on request; 1 unexpected error; 2 invalid flag, variable, file or model; 3 startup failed;
 4 the front end keeps crashing
 """
@@ -71,18 +73,19 @@ examples:
 exit status: 0 it can join; 1 the group is unreachable; 2 it cannot join
 """
 
-AGENT_EXAMPLES = """\
+AGENT_EXAMPLES = f"""\
 examples:
   elastic-daemon agent 10.0.0.1:7700 --hosts-key hosts.pem --ranks 2
-The head node runs `elastic-daemon serve --hosts-listen 10.0.0.1:7700 --hosts-key hosts.pem`. See docs/hosts.md.
+The head node runs `elastic-daemon serve --hosts-listen 10.0.0.1:7700 --hosts-key hosts.pem`.
+See {MANUAL_URL}/docs/hosts.md
 exit status: 0 stopped on request; 1 unexpected error; 2 invalid arguments or join rejected; 3 startup failed
 """
 
-GATEWAY_EXAMPLES = """\
+GATEWAY_EXAMPLES = f"""\
 examples:
   elastic-daemon gateway http://127.0.0.1:8000 --port 8080 --gateway-key gateway-key
   elastic-daemon gateway http://10.0.0.1:8000 http://10.0.0.2:8000 --host 0.0.0.0 --gateway-key gateway-key
-Each daemon needs the same --gateway-key. See docs/gateway.md.
+Each daemon needs the same --gateway-key. See {MANUAL_URL}/docs/gateway.md
 exit status: 0 stopped on request; 2 invalid arguments; 3 startup failed
 """
 
@@ -192,6 +195,8 @@ def _add_drill_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     at_help = "seconds into the run (2s), or fraction of all tokens (0.4, 40%%; default: %(default)s)"
     add("--at", default="0.5", metavar="WHEN", help=at_help)
     add("--ranks", type=int, metavar="N", help="ranks of a temporary daemon (default: 4)")
+    port_help = "with --fault corrupt, serve on this port and stay up for a scrape, to test alerts"
+    add("--port", type=partial(_parse_integer, 1, 65535), metavar="N", help=port_help)
     add("--integrity-checks", choices=["on", "off"], help="the setting of a temporary daemon; --fault corrupt needs on")
     add("--seed", type=int, metavar="N", help="seed for choosing the rank (default: random, printed)")
     add("--json", action="store_true", help="print all results as JSON")

@@ -18,7 +18,7 @@ from elastic_daemon.node.runtime.directory import http_socket_path
 from elastic_daemon.node.runtime.files import LOCK_FILE
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS, api_key_header
 from elastic_daemon.settings.tls import describe_os_error
-from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.runtime_dir import configured_runtime_dir, default_runtime_dir
 from watchdog.system.terminal import print_error
 
 PEM_CERTIFICATE, PEM_PRIVATE_KEY = b"-----BEGIN CERTIFICATE-----", b"PRIVATE KEY-----"
@@ -147,6 +147,16 @@ def find_runtime_dir(*, mutating: bool) -> tuple[Path, Path | None]:
     return own, None
 
 
+def _find_configured_runtime_dir() -> Path | None:
+    """Return the directory that `serve` would take from the environment or its file. Raises ConfigError."""
+    if (directory := configured_runtime_dir()) is not None or not os.environ.get("ELASTIC_CONFIG"):
+        return directory
+    from elastic_daemon.settings.sources import SettingsSources  # slow to import
+
+    loaded = SettingsSources({}).load_partial("runtime_dir")
+    return loaded.settings.runtime_dir.expanduser() if "runtime_dir" in loaded.explicit else None
+
+
 def error_message(body: Any, status: int) -> str:
     """Return the message of an error response."""
     error = body.get("error") if isinstance(body, dict) else None
@@ -171,9 +181,10 @@ class DaemonEndpoint:
         tls = make_client_ssl_context(os.environ, args.cacert, args.cert, args.cert_key)
         command = getattr(args, "command", None)
         # A drill never falls back to the system service, whose ranks it would kill. It starts its own daemon instead.
-        if args.runtime_dir or args.url or command == "drill":
-            return cls(args.runtime_dir or default_runtime_dir(), args.url, tls)
-        runtime_dir, also_tried = find_runtime_dir(mutating=command not in ("status", "events"))
+        named = args.runtime_dir or (None if args.url else _find_configured_runtime_dir())
+        if named or args.url or command == "drill":
+            return cls(named or default_runtime_dir(), args.url, tls)
+        runtime_dir, also_tried = find_runtime_dir(mutating=command not in ("status", "events", "bundle"))
         return cls(runtime_dir, None, tls, also_tried)
 
     @property

@@ -15,9 +15,10 @@ from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
 from watchdog.system.terminal import EscapingArgumentParser
 from watchdog.system.text_files import expand_user_path
 
-CLIENT_COMMANDS: Final = frozenset(
-    {"status", "events", "scale", "drain", "exclude", "release", "automation", "autoscale", "upgrade"}
-)
+CLIENT_COMMANDS: Final = frozenset({
+    "status", "events", "bundle", "scale", "drain", "exclude", "release", "automation", "autoscale", "reload",
+    "upgrade",
+})  # fmt: skip
 
 Subparsers = argparse._SubParsersAction  # argparse has no public name for this type
 
@@ -37,8 +38,16 @@ EVENTS_EXAMPLES = """\
 examples:
   elastic-daemon events
   elastic-daemon events --follow | grep rank_excluded
+  elastic-daemon events --json | jq 'select(.event == "verdict")'
   elastic-daemon events --url http://127.0.0.1:8000
 exit status: 0 success; 2 invalid arguments; 3 daemon unreachable (with --follow: for a minute)
+"""
+
+BUNDLE_EXAMPLES = """\
+examples:
+  elastic-daemon bundle --output incident.tar.gz         also works when the daemon is down
+The archive has versions, settings, status, events, recoveries and the GPUs' evidence, but no key and no prompt.
+exit status: 0 written; 2 invalid arguments, or the file cannot be written
 """
 
 OPERATION_EXIT_HELP = (
@@ -91,6 +100,12 @@ examples:
 The daemon must run with `--autoscale on` or `advise`; this command does not change that mode.
 {OPERATION_EXIT_HELP}"""
 
+RELOAD_EXAMPLES = f"""\
+examples:
+  elastic-daemon reload                                  after editing the settings or a key file
+It prints the settings that were applied, and those that need a restart. Invalid settings change nothing.
+{OPERATION_EXIT_HELP}"""
+
 UPGRADE_EXAMPLES = f"""\
 examples:
   elastic-daemon upgrade                                 after installing another version
@@ -127,6 +142,13 @@ def add_client_commands(commands: Subparsers[argparse.ArgumentParser]) -> None:
     events = add_command(commands, "events", "print the event log, oldest first", EVENTS_EXAMPLES)
     add_connection_arguments(events)
     events.add_argument("--follow", "-f", action="store_true", help="stream new events, also across a restart")
+    events.add_argument("--json", action="store_true", help="print one JSON object per line")
+
+    bundle = add_command(commands, "bundle", "collect what a bug report or a GPU's vendor needs", BUNDLE_EXAMPLES)
+    add = bundle.add_argument
+    add("--output", "-o", type=expand_user_path, required=True, metavar="FILE", help="a .tar.gz or .zip file to write")
+    add_connection_arguments(bundle)
+    add("--state-dir", type=expand_user_path, metavar="DIR", help="that of a daemon that is down, if it was given one")
 
 
 def add_command(
@@ -148,7 +170,7 @@ def add_connection_arguments(parser: argparse.ArgumentParser) -> None:
         "--runtime-dir",
         type=expand_user_path,
         metavar="DIR",
-        help="the daemon's runtime directory (default: your own daemon's, else the system service's)",
+        help="the daemon's runtime directory (default: $ELASTIC_RUNTIME_DIR, your own daemon's, or the service's)",
     )
     parser.add_argument("--url", help="connect over HTTP instead, e.g. http://127.0.0.1:8000")
     for flag, meaning in (
@@ -185,7 +207,8 @@ def _add_operation_commands(commands: Subparsers[argparse.ArgumentParser]) -> No
     for parser in (automation, autoscale):
         parser.add_argument("switch", nargs="?", choices=("on", "off"), help="default: show the current state")
     upgrade = add_command(commands, "upgrade", "switch the supervisor to the installed version", UPGRADE_EXAMPLES)
-    for parser in (automation, autoscale, upgrade):
+    reload = add_command(commands, "reload", "read the settings again, and report what changed", RELOAD_EXAMPLES)
+    for parser in (automation, autoscale, reload, upgrade):
         add_connection_arguments(parser)
         parser.add_argument("--json", action="store_true", help="print the raw response")
 

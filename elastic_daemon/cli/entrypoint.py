@@ -63,6 +63,10 @@ def _run_client_command(argv: list[str]) -> int:
         from elastic_daemon.cli.commands.status import run_events, run_status
 
         return run_status(args) if args.command == "status" else run_events(args)
+    if args.command == "bundle":
+        from elastic_daemon.cli.commands.bundle import run_bundle
+
+        return run_bundle(args)
     from elastic_daemon.cli.commands.operate import OPERATION_COMMANDS
 
     return OPERATION_COMMANDS[args.command](args)

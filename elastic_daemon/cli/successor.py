@@ -56,8 +56,10 @@ def take_over(handoff: HandoffState, settings: Settings) -> SupervisorResources:
         SharedRecord(handoff.snapshot_fd),
         SharedLog(handoff.events_fd),
         SharedLog(handoff.recoveries_fd),
+        SharedRecord(handoff.metrics_fd),
         handoff.generation,
         handoff.ready_notified,
+        is_upgrade=True,
     )
     link.send(encode(SuccessorReady(__version__)))
     while not isinstance(FROM_MASTER.decode(link.recv(MAX_PACKET_BYTES)), ActivateSuccessor):

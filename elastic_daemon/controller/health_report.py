@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from elastic_daemon import __version__
 from elastic_daemon.controller.membership import SERVING_STATES, Status
 from elastic_daemon.controller.placement import Hosts, IntArray, NodeCopies, Placement
 from elastic_daemon.controller.placement.model import count_held_slots
@@ -25,6 +26,17 @@ class WatchdogView:
     state: str
     pid: int | None
     reason: str | None  # why some ranks are not monitored; None if all are, or the watchdog is off
+
+
+@dataclass(frozen=True)
+class BuildView:
+    """What serves. After a live upgrade, ranks and front end still run `engine_version`. "" is not yet known."""
+
+    version: str = __version__
+    engine_version: str = ""
+    vllm_version: str = ""
+    weights: str = ""
+    commit: str = ""
 
 
 @dataclass(frozen=True)
@@ -44,6 +56,9 @@ class HealthView:
     refusal_reason: str | None = None  # why the front end would reject a new request
     previous_reports: Mapping[str, Any] = field(default_factory=dict)  # from `/recoveries`, by JSON key
     startup_step: str = "importing the engine"  # shown until there is a snapshot
+    build: BuildView = BuildView()
+    checkpoint_errors: Mapping[str, str | None] = field(default_factory=dict)  # by node
+    needs_restart: tuple[str, ...] = ()  # changed settings that the last reload could not apply
 
     @property
     def _snapshot(self) -> HealthSnapshot:
@@ -69,13 +84,18 @@ class HealthView:
         snapshot = self._snapshot
         unchecked = ", ".join(str(rank.rank) for rank in snapshot.ranks if rank.integrity_error is not None)
         integrity_reason = unchecked and f"ranks without integrity checks, after a failed self-test: {unchecked}"
+        errors = self.checkpoint_errors.items()
+        checkpoint = "; ".join(f"node {node}: {error}" if node else error for node, error in errors if error)
         return {
             "status": snapshot.status.value,
-            "reason": "; ".join(part for part in (snapshot.reason, self.watchdog.reason, integrity_reason) if part),
+            "reason": "; ".join(filter(None, (snapshot.reason, self.watchdog.reason, integrity_reason, checkpoint))),
             "doing": snapshot.doing,
             "epoch": snapshot.epoch,
             "model": self.model,
             "url": self.url,
+            **{name: value or None for name, value in asdict(self.build).items()},
+            "checkpoint_error": checkpoint or None,
+            "needs_restart": list(self.needs_restart),
             "data_parallel_size": {"target": snapshot.target, "active": snapshot.active},
             "expert_safety": snapshot.expert_safety,
             "survivable_losses": snapshot.survivable_losses,

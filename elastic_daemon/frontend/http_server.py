@@ -43,10 +43,11 @@ from elastic_daemon.frontend.load_metrics import (
     set_cache_info,
     sort_serving_ranks_first,
 )
+from elastic_daemon.frontend.middleware.access_log import AccessLog
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus
 from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
-from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_request_recorder
+from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, create_error_series, get_request_recorder
 from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
@@ -204,6 +205,7 @@ class ApiServer:
         app: ASGIApp = self._drain_gate
         if not deployment.args.disable_log_stats:
             app = OrcaLoadHeader(app, lambda: self._client.load)
+        create_error_series(openai_app.routes)
         app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "", get_request_recorder())
         app = self._add_tracing(app, openai_app)
         app = KeyIsolation(app, lambda: bool(self._auth.rules.keys))
@@ -212,6 +214,8 @@ class ApiServer:
         self._auth = AuthMiddleware(self._proxy, _access_rules(settings))
         self._size_limits = SizeLimitMiddleware(self._auth, settings.max_body_bytes)
         app = add_edge_middleware(self._size_limits, vars(deployment.args))
+        if not deployment.args.disable_uvicorn_access_log:
+            app = AccessLog(app, deployment.args.disable_access_log_for_endpoints)
         if settings.serves_gateways:
             weights = self._fork_request.weights_id
             app = TunnelMiddleware(app, settings.gateway_key, weights, self._get_state, self._has_room)

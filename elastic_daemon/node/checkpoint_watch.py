@@ -1,4 +1,4 @@
-"""Warns when the checkpoint changes or disappears. Serving ranks do not read it, so only a recovery would notice."""
+"""Reports when the checkpoint changes or disappears. Serving ranks do not read it, so only a recovery would notice."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from elastic_daemon.checkpoint.file_identity import (
     mtime_fix_commands,
 )
 from elastic_daemon.concurrency import run_in_daemon_thread
+from elastic_daemon.wire.node_messages import CheckpointStatus
 from elastic_daemon.wire.zygote_messages import ModelInfo
 from watchdog.system.threads import disable_blocking_vfork
 
 log = structlog.get_logger(__name__)
 
-CHECK_INTERVAL_S = 60.0
+CHECK_INTERVAL_S = 15.0
 CHECK_TIMEOUT_S = 60.0
 
 
@@ -43,24 +44,25 @@ def wait_for_storage(directory: str | Path) -> None:
 class CheckpointMonitor:
     """Checks the checkpoint on this node. It opens only files whose size or modification time has changed."""
 
-    def __init__(self, model_info: ModelInfo) -> None:
+    def __init__(self, model_info: ModelInfo, report: Callable[[CheckpointStatus], None]) -> None:
         self.model_info = model_info
+        self._report = report
         self._last_files = model_info.files
         self._logged_error: str | None = None
         self._mtime_fixes: dict[str, str] = {}
 
     async def check(self, timeout_s: float = CHECK_TIMEOUT_S) -> None:
-        """Check once. Hung storage is logged after `timeout_s` but still awaited, so that it blocks only one thread."""
+        """Check once. Hung storage is reported after `timeout_s` but still awaited, so it blocks only one thread."""
         directory, expected = self.model_info.directory, self.model_info.files
         timeout_error = f"the checkpoint cannot be read: {directory}: no response for {timeout_s:g} s"
-        timer = asyncio.get_running_loop().call_later(timeout_s, self._log_status, timeout_error)
+        timer = asyncio.get_running_loop().call_later(timeout_s, self._report_status, timeout_error)
         try:
             self._last_files = await run_in_daemon_thread(self._scan_files)
         except OSError as error:
-            return self._log_status(describe_read_error(directory, error))
+            return self._report_status(describe_read_error(directory, error))
         finally:
             timer.cancel()
-        self._log_status(describe_mismatch(directory, expected, self._last_files))
+        self._report_status(describe_mismatch(directory, expected, self._last_files))
         logged, self._mtime_fixes = self._mtime_fixes, mtime_fix_commands(directory, expected, self._last_files)
         for name in sorted(self._mtime_fixes.keys() - logged.keys()):
             log.warning("checkpoint_date_changed", file=name, if_same_bytes=self._mtime_fixes[name])
@@ -72,16 +74,19 @@ class CheckpointMonitor:
             return {}
         return identify_files(self.model_info.directory, known=self._last_files)
 
-    def _log_status(self, error: str | None) -> None:
+    def _report_status(self, error: str | None) -> None:
         if error is None and self._logged_error is not None:
             log.info("checkpoint_usable")
         elif error != self._logged_error:
             log.warning("checkpoint_unusable", reason=error, hint="a recovery or rank start that reads it would fail")
         self._logged_error = error
+        self._report(CheckpointStatus(error))  # every time, because the supervisor may be a new one
 
 
 async def watch_checkpoint(
-    get_model_info: Callable[[], ModelInfo | None], interval_s: float = CHECK_INTERVAL_S
+    get_model_info: Callable[[], ModelInfo | None],
+    report: Callable[[CheckpointStatus], None],
+    interval_s: float = CHECK_INTERVAL_S,
 ) -> None:
     """Periodically check this node's current checkpoint, until cancelled."""
     monitor: CheckpointMonitor | None = None
@@ -89,5 +94,5 @@ async def watch_checkpoint(
         await asyncio.sleep(interval_s)
         if (model_info := get_model_info()) is not None and model_info.directory:
             if monitor is None or monitor.model_info is not model_info:
-                monitor = CheckpointMonitor(model_info)
+                monitor = CheckpointMonitor(model_info, report)
             await monitor.check()

@@ -178,7 +178,8 @@ class Node:
         self._tasks.spawn(run_watchdog())
         self._tasks.spawn(run_with_restart("kv_pool", self.kv_pool.run))
         self._tasks.spawn(run_with_restart("copy_eviction", self.copies.run))
-        self._tasks.spawn(run_with_restart("checkpoint_watch", partial(watch_checkpoint, lambda: self.model)))
+        watch = partial(watch_checkpoint, lambda: self.model, self._owner.report)
+        self._tasks.spawn(run_with_restart("checkpoint_watch", watch))
 
     async def close(self) -> None:
         """Stop all processes, including the zygote and its other children."""

@@ -117,16 +117,16 @@ class ConfigEntry:
 
 
 def config_entries(loaded: LoadedSettings) -> tuple[ConfigEntry, ...]:
-    """Return all settings in order, with the file's vLLM flags as `vllm.NAME`."""
-    entries = []
-    for name, value in loaded.settings:
-        if name != VLLM_TABLE:
-            origin = loaded.explicit[name].origin if name in loaded.explicit else "default"
-            entries.append(ConfigEntry(name, _masked_value(name, value), origin))
-    for flag, value in loaded.settings.vllm.items():
-        name = f"{VLLM_TABLE}.{flag}"
-        entries.append(ConfigEntry(name, MASK if _is_secret(flag) else value, loaded.explicit[name].origin))
-    return tuple(entries)
+    return tuple(
+        ConfigEntry(name, value, loaded.explicit[name].origin if name in loaded.explicit else "default")
+        for name, value in mask_settings(loaded.settings).items()
+    )
+
+
+def mask_settings(settings: Settings) -> dict[str, Any]:
+    """Return all settings in order and without secrets, with the file's vLLM flags as `vllm.NAME`."""
+    own = {name: _masked_value(name, value) for name, value in settings if name != VLLM_TABLE}
+    return own | {f"{VLLM_TABLE}.{flag}": MASK if _is_secret(flag) else value for flag, value in settings.vllm.items()}
 
 
 def _masked_value(name: str, value: Any) -> Any:

@@ -120,7 +120,8 @@ class SettingsSources:
             values[VLLM_TABLE] = table
         secret_flags = self.flags.keys() & SECRET_SETTINGS
         warnings = [f"{given[name].label}: other users can see the key in `ps`" for name in secret_flags]
-        config_with_keys = [self.file] if self.file and given.keys() & SECRET_SETTINGS else []
+        origins = (given[name].origin for name in given.keys() & SECRET_SETTINGS)
+        config_with_keys = [self.file] if self.file and any(str(self.file) in one for one in origins) else []
         ambiguities = [f"{entry.label}: {warning}" for entry in given.values() for warning in entry.warnings]
         for file in config_with_keys + _read_key_files(values, given, ambiguities):
             if hint := _permission_hint(file):

@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from elastic_daemon.errors import MANUAL_URL
+
 SECURITY_FLAGS = frozenset({"api_key", "ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_cert_reqs", "ssl_ciphers"})
 """Access control flags, which are never ignored: they also apply in `engine_flags`, and abbreviations are rejected."""
 
@@ -49,7 +51,7 @@ class UnsupportedFlag:
 REASON_NO_ROUTE = "only the OpenAI and Anthropic routes are served"
 REASON_DP_SUPERVISOR = "the daemon replaces failed ranks instead of stopping an unhealthy server"
 REASON_EXPERT_LORA = "LoRA weights on experts would not move with their expert"
-REASON_MULTI_NODE = "multi-node flags (docs/hosts.md) are not read from a nested YAML file"
+REASON_MULTI_NODE = f"multi-node flags ({MANUAL_URL}/docs/hosts.md) are not read from a nested YAML file"
 REASON_HEADER_LIMITS = "the daemon has its own header limits"
 REASON_DBO = "dual-batch overlap needs an all-to-all backend that is not used here"
 REASON_NUMA = "ranks move between GPUs, so --numa-bind uses the NUMA node of each rank's current GPU"
@@ -85,8 +87,6 @@ IGNORED_FLAGS = {
     "tokens_only": "its routes are not served, so it only skips the tokenizer",
     "h11_max_incomplete_event_size": REASON_HEADER_LIMITS,
     "h11_max_header_count": REASON_HEADER_LIMITS,
-    "disable_access_log_for_endpoints": "no access log is written",
-    "disable_uvicorn_access_log": "no access log is written",
     "uvicorn_log_level": "the server logs warnings and errors",
     "aggregate_engine_logging": "the set of ranks changes, so statistics are logged per rank",
     "jit_monitor_mode": "a loss can make all survivors compile a kernel, so that is logged and never fatal",
@@ -145,7 +145,7 @@ UNSUPPORTED_FLAGS = (
     UnsupportedFlag("data_parallel_start_rank", REASON_MULTI_NODE, (None, 0)),
     UnsupportedFlag("data_parallel_size_local", REASON_MULTI_NODE, (None,)),
     UnsupportedFlag("data_parallel_backend", "the daemon starts the ranks itself", ("mp",)),
-    UnsupportedFlag("nnodes", "run an agent on each worker node instead (docs/hosts.md)", (1,)),
+    UnsupportedFlag("nnodes", f"run an agent on each worker node instead ({MANUAL_URL}/docs/hosts.md)", (1,)),
     UnsupportedFlag("headless_client_handshake_address", "the daemon starts the front end and ranks itself", (None,)),
     UnsupportedFlag("headless", REASON_MULTI_NODE),
     UnsupportedFlag("enable_elastic_ep", "the daemon replaces vLLM's scaling, which needs Ray and aborts requests"),
@@ -182,7 +182,7 @@ UNSUPPORTED_LOAD_FORMATS = {"dummy": "replicas of one expert would get different
 
 PARTLY_SUPPORTED_FLAGS = {
     "kv_transfer_config": "connectors that cannot roll back blocks after a fault, or that other servers share: "
-    "docs/features/kv-offloading.md",
+    f"{MANUAL_URL}/docs/features/kv-offloading.md",
     "kv_offloading_backend": "lmcache: it keeps blocks in another process",
     "aux_output_config": "enable_return_routed_experts: see the flag of that name",
     "offload_group_size": "above 0, except with a permanently single rank: steps would fetch the initial experts",

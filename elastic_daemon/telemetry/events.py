@@ -25,17 +25,18 @@ WARNING_EVENTS: Final = frozenset({
     "supervisor_replaced", "supervisor_stalled", "target_ignored", "upgrade_failed", "verdict", "verdict_reconsidered",
     "verdict_refused", "watchdog_down", "leader_deposed", "kubernetes_api_failed", "host_leave_refused",
     "host_eviction_refused", "host_not_replaced", "kv_transfer_abandoned", "autoscale_blocked", "audit_inconclusive",
-    "non_finite_logits", "head_deposed", "lease_overdue",
+    "non_finite_logits", "head_deposed", "lease_overdue", "checkpoint_status",
 })  # fmt: skip
 """Events that an operator should look at."""
 
 ERROR_EVENTS: Final = frozenset({
     "exit", "frontend_exited", "frontend_hung", "hold_over", "requests_given_up", "requests_lost", "stopped",
-    "unavailable", "corruption_detected",
+    "unavailable", "corruption_detected", "unplanned_restart",
 })  # fmt: skip
 """Events that mean lost service, lost requests or wrong output."""
 
 INFO_OVERRIDES: Final[Mapping[str, tuple[str, frozenset[object]]]] = {
+    "checkpoint_status": ("error", frozenset({None})),
     "exit": ("code", frozenset({0})),
     "operation_ended": ("state", frozenset({"done", "invalid"})),
     "stopped": ("code", frozenset({0})),

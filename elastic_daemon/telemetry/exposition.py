@@ -202,3 +202,31 @@ def format_sample_name(name: str, labels: dict[str, str]) -> str:
     )
     pairs = ",".join(f'{label}="{value}"' for label, value in escaped)
     return f"{name}{{{pairs}}}" if pairs else name
+
+
+MetricValues = dict[str, list[tuple[list[str], list[float]]]]
+"""By metric name, the label values and the raw values of each series."""
+
+
+def dump_values(metrics: Iterable[Any]) -> MetricValues:
+    def series(metric: Any) -> Iterable[tuple[tuple[str, ...], Any]]:
+        return tuple(metric._metrics.items()) if metric._labelnames else [((), metric)]
+
+    return {
+        metric._name: [(list(labels), [cell.get() for cell in _cells(child)]) for labels, child in series(metric)]
+        for metric in metrics
+    }
+
+
+def restore_values(metrics: Iterable[Any], saved: MetricValues) -> None:
+    """Series whose labels or buckets differ, because another version saved them, start at 0."""
+    for metric in metrics:
+        for labels, values in saved.get(metric._name, ()):
+            if len(labels) == len(metric._labelnames):
+                cells = _cells(metric.labels(*labels) if labels else metric)
+                for cell, value in zip(cells, values, strict=True) if len(cells) == len(values) else ():
+                    cell.set(value)
+
+
+def _cells(child: Any) -> list[Any]:
+    return [*child._buckets, child._sum] if isinstance(child, Histogram) else [child._value]

@@ -34,6 +34,7 @@ class IntegrityMetrics:
         self.non_finite = counter(
             "elastic_non_finite_logits_total", "Attempts with NaN or infinite logits", ["outcome"]
         )
+        self.counters = self._corruptions, self._inconclusive, self._checks, self._seconds, self.non_finite
         # Create the series at 0, or Prometheus would miss their first increase.
         for labels in itertools.product(CORRUPTION_CAUSES, CORRUPTION_ACTIONS):
             self._corruptions.labels(*labels)

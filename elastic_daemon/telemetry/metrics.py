@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from elastic_daemon.controller.health_report import HealthView
+from elastic_daemon.controller.health_report import BuildView, HealthView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.protocol import (
@@ -23,8 +25,9 @@ from elastic_daemon.controller.protocol import (
     RecoveryKind,
     RecoveryReport,
 )
-from elastic_daemon.telemetry.exposition import RegistryRenderer
+from elastic_daemon.telemetry.exposition import MetricValues, RegistryRenderer, dump_values, restore_values
 from elastic_daemon.telemetry.integrity import IntegrityMetrics
+from elastic_daemon.telemetry.locations import LocationMetrics
 
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4"
 LAG_SAMPLE_INTERVAL_S = 0.1
@@ -38,6 +41,8 @@ PRESERVED_LABELS = ("kept", "replayed", "restarted", "moved")
 """How a request survived a recovery. `moved` means off a draining rank."""
 MOVED_TOKEN_LABELS = ("restored", "recomputed")
 """How a moved request's new rank got the KV cache of its tokens: from the KV pool, or by a prefill."""
+RESTART_CAUSES = ("crash", "takeover", "supervisor")
+"""What ended without a request to stop: the whole daemon, the previous head, or only a supervisor."""
 
 
 async def monitor_loop_lag(observe: Callable[[float], None], interval_s: float = LAG_SAMPLE_INTERVAL_S) -> None:
@@ -47,6 +52,13 @@ async def monitor_loop_lag(observe: Callable[[float], None], interval_s: float =
         due = loop.time() + interval_s
         await asyncio.sleep(interval_s)
         observe(max(0.0, loop.time() - due))
+
+
+class RecordStore(Protocol):
+    """A record that survives a supervisor failover."""
+
+    def write(self, record: bytes, /) -> None: ...
+    def read(self) -> bytes | None: ...
 
 
 class _AutoscaleMetrics:
@@ -72,13 +84,18 @@ class _AutoscaleMetrics:
 
 
 class Metrics:
-    """The `elastic_*` metrics, in a registry of their own."""
+    """The `elastic_*` metrics, in a registry of their own. They continue from the values in `store`."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: RecordStore | None = None) -> None:
         self._registry = registry = CollectorRegistry()
         self._renderer = RegistryRenderer(registry)
+        self._store = store
         gauge, counter = partial(Gauge, registry=registry), partial(Counter, registry=registry)
         histogram = partial(Histogram, registry=registry)
+        self._build = gauge("elastic_build_info", "The versions and the weights", ["model", *asdict(BuildView())])
+        self._restart_time = gauge("elastic_unplanned_restart_timestamp_seconds", "When the last one was", ["cause"])
+        self._restarts = counter("elastic_unplanned_restarts_total", "Restarts that nobody asked for", ["cause"])
+        self._planned = counter("elastic_planned_recoveries_total", "Shrinks and regroups that no fault caused")
         self._epoch = gauge("elastic_epoch", "Current membership epoch")
         self._ranks = gauge("elastic_ranks", "Ranks by state", ["state"])
         self._expert_safety = gauge("elastic_expert_safety", "Rank losses that need no disk read (NaN during startup)")
@@ -119,8 +136,15 @@ class Metrics:
         self.refused = counter("elastic_requests_refused_total", "Requests that would have waited too long (503)")
         self.lost = counter("elastic_requests_lost_total", "Requests that failed or were truncated")
         self.integrity = IntegrityMetrics(registry)
+        self.locations = LocationMetrics(registry)
         self._autoscale: _AutoscaleMetrics | None = None
-        self._scale_downs = 0
+        self._scale_downs = Counter("scale_downs", "", registry=None)  # exported only with autoscaling
+        self._kept = (
+            *(self._restart_time, self._restarts, self._planned, self._recovery_seconds, self.client_gap),
+            *(self.preserved, self.moved_tokens, self.refused, self.lost, self.event_streams_dropped, self._verdicts),
+            *(self._load_bytes, self._load_seconds, self._scale_downs, *self.integrity.counters),
+            *(self.locations.verdicts, self.locations.corruptions),
+        )
 
         # Create the known series at 0, or Prometheus would miss their first increase.
         for kind in RecoveryKind:
@@ -131,6 +155,26 @@ class Metrics:
             self.moved_tokens.labels(how)
         for source in Source:
             self.record_expert_load(source, 0, 0.0)
+        for cause in RESTART_CAUSES:
+            self._restarts.labels(cause)
+        if store is not None and (saved := store.read()):
+            restore_values(self._kept, json.loads(saved))
+
+    def save(self) -> MetricValues:
+        """Store and return the values that must outlive this process."""
+        values = dump_values(self._kept)
+        if self._store is not None:
+            self._store.write(json.dumps(values).encode())
+        return values
+
+    def record_restart(self, cause: str) -> None:
+        self._restarts.labels(cause).inc()
+        self._restart_time.labels(cause).set_to_current_time()
+
+    def record_event(self, name: str, fields: Mapping[str, Any]) -> None:
+        """Count the finding that one of the controller's events reports, if any."""
+        self.integrity.record_event(name, fields)
+        self.locations.record_event(name, fields)
 
     def record_verdict(self, signal: str, verdict: str) -> None:
         self._verdicts.labels(signal, verdict).inc()
@@ -150,7 +194,8 @@ class Metrics:
         self._load_seconds.labels(source).inc(seconds)
 
     def record_recovery(self, report: RecoveryReport) -> None:
-        self._scale_downs += report.planned
+        self._scale_downs.inc(report.planned)
+        self._planned.inc(report.kind in (RecoveryKind.SHRINK, RecoveryKind.REGROUP) and not report.has_fault)
         for phase, seconds in report.seconds.items():
             self._recovery_seconds.labels(report.kind.value, phase).observe(seconds)
         if (counts := report.requests) is not None:
@@ -159,6 +204,7 @@ class Metrics:
 
     def totals(self) -> dict[str, Any]:
         """Return the body of `/totals`: the subset of the metrics that the dashboard needs."""
+        self.save()
         counters = {how: self.preserved.labels(how) for how in PRESERVED_LABELS}
         counters |= {"lost": self.lost, "refused": self.refused}
         (gap,) = self.client_gap.collect()
@@ -175,6 +221,9 @@ class Metrics:
 
     def render(self, view: HealthView) -> str:
         """Set the gauges from `view` and return the text exposition."""
+        self._build.clear()
+        self._build.labels(model=view.model, **asdict(view.build)).set(1)
+        self.locations.update(view)
         self._in_flight.set(view.in_flight)
         self._watchdog_up.set(view.watchdog.reason is None)
         for status in Status:
@@ -192,7 +241,8 @@ class Metrics:
                 self._ranks.labels(state.value).set(sum(rank.state is state for rank in snapshot.ranks))
             if snapshot.autoscale is not None:
                 self._autoscale = self._autoscale or _AutoscaleMetrics(self._registry)
-                self._autoscale.update(snapshot.autoscale, self._scale_downs)
+                self._autoscale.update(snapshot.autoscale, _counter_value(self._scale_downs))
+        self.save()  # a successor that exported less than this would look like a reset, and so like an increase
         return self._renderer.render()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_daemon.errors import ConfigError, explain_import_errors
+from elastic_daemon.errors import MANUAL_URL, ConfigError, explain_import_errors
 from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental
 
 V0_32 = "0.32.0"
@@ -39,7 +39,7 @@ def check_version(device: str | None = None) -> None:
     if hip is not None:  # torch calls these GPUs `cuda` too, so nothing else would refuse them
         raise ConfigError(
             f"AMD GPUs are not supported, and this environment's torch is built for ROCm {hip}: the watchdog needs "
-            "NVIDIA's driver to detect faults. See docs/compatibility.md#software"
+            f"NVIDIA's driver to detect faults. See {MANUAL_URL}/docs/compatibility.md#software"
         )
     if base_version(installed) not in supported:
         condition = f" with --device {device}" if device else ""

@@ -164,6 +164,13 @@ class NodeVerdict:
 
 
 @dataclass(frozen=True)
+class CheckpointStatus:
+    """The result of a check of the node's checkpoint. With an `error`, no rank could load from it."""
+
+    error: str | None
+
+
+@dataclass(frozen=True)
 class KvPortOpened:
     """The destination of the `transfer` listens at `address` and `port`, for one connection with the nodes' key."""
 
@@ -184,5 +191,5 @@ class KvTransferEnded:
 
 NodeReport = (
     DownloadProgress | RankForked | RankForkFailed | RankExited | RankReaped | EpochFenced | NodeGpus | NodeVerdict
-    | Standstill | CopiesListed | CopiesDropped | KvPortOpened | KvTransferEnded
+    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | KvPortOpened | KvTransferEnded
 )  # fmt: skip

@@ -138,7 +138,8 @@ class ModelInfo:
     has a `commit` instead of `files`. `required_config` lists further values that must match on all nodes.
     `kv_pool_refusal` says why this configuration cannot use the KV pool. A rank's KV cache takes `kv_bytes_per_token`
     over all its shards, and `kv_cache_bytes` in total; both are 0 if unknown. `kv_offload_bytes` is a rank's
-    `--kv-offloading-size`, which its segment of the pool also provides.
+    `--kv-offloading-size`, which its segment of the pool also provides. `weights_id` identifies the weights, and
+    `release` and `vllm_version` the code that ranks and front end run.
     """
 
     model: str
@@ -155,6 +156,9 @@ class ModelInfo:
     kv_bytes_per_token: int = field(default=0, compare=False)
     kv_cache_bytes: int = field(default=0, compare=False)
     kv_offload_bytes: int = field(default=0, compare=False)
+    weights_id: str = field(default="", compare=False)
+    release: str = field(default="", compare=False)
+    vllm_version: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)

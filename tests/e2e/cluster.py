@@ -74,12 +74,14 @@ class Cluster:
         warm: bool = True,
         free_port: bool = True,
         alarms: Collection[str] | None = None,
+        wrapper: Sequence[str] = (),
     ) -> None:
         """Start `elastic-daemon serve` with `arguments`.
 
         Args:
             stdout: A file descriptor to log to, instead of the file `log_path`.
             warm: Start from the fork server instead of in a new interpreter.
+            wrapper: A command that executes the daemon, unless it is `warm`.
             free_port: Listen on any free port, instead of the one in `arguments`.
             alarms: The integrity alarms that the test provokes; any other fails it. By default all are expected if
                 `env` enables corruption faults, and otherwise none.
@@ -99,7 +101,7 @@ class Cluster:
             self.process = fork_server.start(*command, output=output, env=environment)
         else:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", *command], stdout=output, stderr=subprocess.STDOUT, env=environment
+                [*wrapper, sys.executable, "-m", *command], stdout=output, stderr=subprocess.STDOUT, env=environment
             )
         self.url = ""
         self._first_epoch = self._last_event_id = self._log_offset = 0
@@ -107,7 +109,7 @@ class Cluster:
     def __enter__(self) -> Cluster:
         try:
             self.wait_until_ok(START_TIMEOUT_S)
-            self.url = f"http://127.0.0.1:{self.events('starting')[0]['port']}"
+            self.url = f"http://127.0.0.1:{self.events('starting')[-1]['port']}"
         except BaseException:
             self.stop()
             raise

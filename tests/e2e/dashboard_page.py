@@ -6,7 +6,7 @@ from tests.support.browser import Browser
 
 FIGURES = (
     "serving", "survivable_losses", "in_flight", "kept", "replayed", "lost", "last_pause", "client_gap", "restored",
-    "recomputed",
+    "recomputed", "throughput", "prefill", "ttft", "kv_cache", "waiting",
 )  # fmt: skip
 """The row of figures, in page order."""
 

@@ -25,7 +25,7 @@ PACKAGES = {
     "ip": "iproute2",
     "dbus-daemon": "dbus",
 }
-"""The Debian package of each program that tests use, except for Helm and nginx, which scripts/tools.sh unpacks."""
+"""The Debian package of each program that tests use, except for those that scripts/tools.sh only unpacks."""
 
 
 def require(*programs: str) -> None:

@@ -109,6 +109,8 @@ class BaseChild:
                 "uuid": gpu.uuid,
                 "name": gpu.name,
                 "slot": gpu.slot,
+                "serial": gpu.serial,
+                "vbios": gpu.vbios,
                 "missing": sorted(gpu.unsupported),
             }
             for gpu in driver.gpus

@@ -96,6 +96,8 @@ class GpuDevice:
         self.index: int = self._call("identity", lambda: nv.nvmlDeviceGetIndex(handle))
         self.name: str = self._call("identity", lambda: to_str(nv.nvmlDeviceGetName(handle)))
         self.slot: str | None = self._call("identity", lambda: get_pci_bus_id(handle))
+        self.serial = self._read_label(nv.nvmlDeviceGetSerial)
+        self.vbios = self._read_label(nv.nvmlDeviceGetVbiosVersion)
         self._num_links: int | None = None
         self._unreadable_links = 0
         self._counters: dict[Any, int] = {}
@@ -153,6 +155,13 @@ class GpuDevice:
                 if value.nvmlReturn == nv.NVML_SUCCESS:
                     return {"recovery": int(value.value.uiVal)}
         return {}
+
+    def _read_label(self, query: Callable[[Any], str | bytes]) -> str | None:
+        """Read what only a vendor needs. Consumer and virtual GPUs have no serial number."""
+        try:
+            return self._call("identity", lambda: to_str(query(self.handle)))
+        except nv.NVMLError:
+            return None
 
     def _call(self, call: str, function: Callable[[], T]) -> T:
         """Make a recorded call. Raise GpuReadError if the GPU is unusable, or NVMLError if only this query failed."""

@@ -31,6 +31,7 @@ class GpuFitness:
     verdict: Verdict
     signal: str | None
     slot: str | None = None
+    serial: str | None = None
 
     @property
     def change_key(self) -> tuple[object, ...]:
@@ -42,6 +43,7 @@ class GpuFitness:
             "uuid": self.uuid,
             "index": self.index,
             "slot": self.slot,
+            "serial": self.serial,
             "fit": self.fit,
             "reason": self.reason[:1000],
             "verdict": self.verdict.value,
@@ -129,4 +131,4 @@ def _assess_gpu(tracker: HealthTracker, uuid: str, covered: bool, foreign_pids: 
         fit, reason = False, "; ".join(filter(None, (f"in use by another process (pid {pids})", health)))
     else:
         fit, reason = True, health
-    return GpuFitness(uuid, gpu.index, fit, reason, assessment.verdict, assessment.signal, gpu.slot)
+    return GpuFitness(uuid, gpu.index, fit, reason, assessment.verdict, assessment.signal, gpu.slot, gpu.serial)

@@ -119,6 +119,8 @@ class GpuInfo:
     name: str
     unsupported: tuple[str, ...]
     slot: str | None = None
+    serial: str | None = None
+    vbios: str | None = None
 
 
 @dataclass
@@ -128,6 +130,8 @@ class GpuHealthRecord(HealthRecord):
     name: str = ""
     unsupported: tuple[str, ...] = ()
     slot: str | None = None
+    serial: str | None = None
+    vbios: str | None = None
     failure_times: tuple[float, ...] = ()  # when it last failed, preceded by `drain_deferred_at` if that was set
     drain_deferred_at: float | None = None  # start of the wait for a peer that reports the same link error
     hung_incarnation: int | None = None  # the last rank whose hang was counted against this GPU
@@ -169,6 +173,7 @@ class HealthTracker:
         for uuid, info in present.items():
             gpu = self.gpu_record(uuid)
             gpu.index, gpu.name, gpu.unsupported, gpu.slot = info.index, info.name, info.unsupported, info.slot
+            gpu.serial, gpu.vbios = info.serial, info.vbios
             gpu.log.set_condition("gpu_missing", False, now)
         for uuid in absent:
             self.gpu_record(uuid).log.set_condition("gpu_missing", True, now)

@@ -18,6 +18,11 @@ def default_runtime_dir() -> Path:
     return temp_dir_path(f"elastic-daemon-{os.getuid()}")
 
 
+def configured_runtime_dir() -> Path | None:
+    """Return the directory that the daemon's variable names, for the commands that look for a daemon."""
+    return Path(os.path.expanduser(name)) if (name := os.environ.get("ELASTIC_RUNTIME_DIR")) else None
+
+
 def can_create_dir(directory: Path) -> bool:
     """Return whether `directory` can be created, or exists and is writable."""
     existing = next(path for path in (directory, *directory.absolute().parents) if os.path.exists(path))

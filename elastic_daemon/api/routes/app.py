@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Annotated, Any, Protocol
 
@@ -39,6 +40,7 @@ class ControlPlane(OperatorPlane, Protocol):
     def is_loop_alive(self) -> bool: ...
 
     def placement(self) -> PlacementView | None: ...
+    def diagnostics(self) -> dict[str, Any]: ...
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]: ...
 
 
@@ -129,6 +131,11 @@ def make_control_app(plane: ControlPlane) -> FastAPI:
     async def recoveries() -> JSONResponse:
         """List the latest 64 recoveries, oldest first."""
         return JSONResponse(plane.recoveries.to_json())
+
+    @app.get("/diagnostics")
+    async def diagnostics() -> Response:
+        """Return the settings in effect, without secrets, and the GPUs of all nodes."""
+        return Response(json.dumps(plane.diagnostics(), default=str), media_type="application/json")
 
     app.include_router(make_operator_router(plane))
     add_dashboard_routes(app)

@@ -1,4 +1,4 @@
-"""Routes for operators: scaling, actions on ranks and GPUs, automation, autoscaling, upgrades and operation status."""
+"""Routes for operators: scaling, actions on ranks and GPUs, automation, autoscaling, reloads and upgrades."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.state import TRANSITION_PHASES, Phase
-from elastic_daemon.errors import OperationUnavailable, StartError
+from elastic_daemon.errors import ConfigError, OperationUnavailable, StartError
 
 MAX_RANK_DIGITS = 6
 
@@ -48,6 +48,9 @@ class OperatorPlane(Protocol):
 
     def release_gpu(self, uuid: str) -> str:
         """Return the GPU's full UUID. Raise LookupError for an unknown GPU."""
+
+    async def reload(self) -> dict[str, Any]:
+        """Return what changed, once it is in effect. Raise ConfigError."""
 
     async def upgrade(self) -> str:
         """Return the version of the successor, which takes over after `step_down`. Raise StartError."""
@@ -128,6 +131,14 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
             return before
         plane.set_autoscale(body.enabled)
         return _autoscale_response(plane)
+
+    @router.post("/reload")
+    async def reload() -> JSONResponse:
+        """Read the settings again, as on SIGHUP, and list those that were applied and those that need a restart."""
+        try:
+            return JSONResponse(await plane.reload())
+        except ConfigError as error:
+            return bad_request(f"nothing was changed: {error}")
 
     @router.post("/upgrade")
     async def upgrade() -> JSONResponse:

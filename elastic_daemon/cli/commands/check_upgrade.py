@@ -7,7 +7,7 @@ import msgspec
 
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, httpx_verify
 from elastic_daemon.cluster.compatibility import MUST_MATCH, describe, differences
-from elastic_daemon.errors import ConfigError, ElasticError, describe_exception
+from elastic_daemon.errors import MANUAL_URL, ConfigError, ElasticError, describe_exception
 
 
 def run_check_upgrade(url: str) -> int:
@@ -17,7 +17,7 @@ def run_check_upgrade(url: str) -> int:
     if found := differences(running):
         raise ConfigError(
             f"this installation ({ours}) cannot join the running group ({theirs}): {'; '.join(found)}. "
-            "Start a second group and switch traffic to it: see docs/kubernetes.md"
+            f"Start a second group and switch traffic to it: see {MANUAL_URL}/docs/kubernetes.md"
         )
     print(f"This installation ({ours}) can join the running group ({theirs}).")
     return 0

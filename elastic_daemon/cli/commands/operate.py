@@ -30,6 +30,7 @@ ROLLBACK_GRACE_S = 60.0
 UNREACHABLE_TIMEOUT_S = 30.0
 """How long the daemon may be unreachable during polling."""
 
+RELOAD_TIMEOUT_S = 20.0
 UPGRADE_TIMEOUT_S = 90.0
 """Includes the new supervisor's imports."""
 
@@ -86,6 +87,18 @@ def run_autoscale(args: argparse.Namespace) -> int:
     return _print_response(response, args.json, format_autoscale)
 
 
+def run_reload(args: argparse.Namespace) -> int:
+    response = admin_request(DaemonEndpoint.from_arguments(args), "/reload", {}, RELOAD_TIMEOUT_S)
+    return _print_response(response, args.json, _format_reload)
+
+
+def _format_reload(result: Mapping[str, Any]) -> str:
+    values = result["values"]  # without secrets
+    applied = ", ".join(f"{name}={values[name]}" if name in values else name for name in result["applied"])
+    pending = f"; needs a restart: {', '.join(result['needs_restart'])}" if result["needs_restart"] else ""
+    return f"applied: {applied or 'no change'}{pending}"
+
+
 def run_upgrade(args: argparse.Namespace) -> int:
     response = admin_request(DaemonEndpoint.from_arguments(args), "/upgrade", {}, UPGRADE_TIMEOUT_S)
     return _print_response(response, args.json, lambda body: body["message"])
@@ -98,6 +111,7 @@ OPERATION_COMMANDS: dict[str, Callable[[argparse.Namespace], int]] = {
     "release": run_release,
     "automation": run_automation,
     "autoscale": run_autoscale,
+    "reload": run_reload,
     "upgrade": run_upgrade,
 }
 

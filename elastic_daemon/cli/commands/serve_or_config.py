@@ -11,7 +11,7 @@ from dataclasses import replace
 from elastic_daemon.cli.commands.config import show_config
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query, parse_serve_argv, show_help
 from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
-from elastic_daemon.errors import ConfigError
+from elastic_daemon.errors import MANUAL_URL, ConfigError
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.resolve import add_config_locations
 from elastic_daemon.settings.sources import SettingsSources
@@ -64,7 +64,9 @@ def run_worker_node(multinode: MultiNodeArgs, args: argparse.Namespace) -> int:
     loaded = _build_sources(args).load()
     settings, name, lb = loaded.settings, socket.gethostname(), multinode.external_lb
     if settings.hosts_key is None:
-        raise ConfigError("a worker node requires the head node's --hosts-key to authenticate. See docs/hosts.md.")
+        raise ConfigError(
+            f"a worker node requires the head node's --hosts-key to authenticate. See {MANUAL_URL}/docs/hosts.md"
+        )
     assert multinode.head_address is not None
     if lb is not None and lb.rank is not None:  # other ranks' agents may run on the same machine
         name = f"{name}-rank{lb.rank}"

@@ -79,6 +79,12 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
     if body.keys() == {"status"}:
         return Group(_render_header(body), Text("for details, set ELASTIC_API_KEY to one of the daemon's keys"))
     parts: list[Text | Table] = [_render_header(body), _render_summary(body)]
+    if version := body.get("version"):
+        engine = body["engine_version"]
+        older = f" (ranks and front end: {engine})" if engine not in (None, version) else ""
+        parts.append(Text(f"version {version}{older}, weights {_or_dash(body['weights'])}"))
+    if pending := body.get("needs_restart"):
+        parts.append(Text(f"changed settings that need a restart: {', '.join(pending)}", style="yellow"))
     if autoscale := body.get("autoscale"):
         parts.append(Text(format_autoscale(autoscale)))
     if ranks := body.get("ranks"):
@@ -137,7 +143,7 @@ def _or_dash(value: object) -> str:
 def run_events(args: argparse.Namespace) -> int:
     endpoint = DaemonEndpoint.from_arguments(args)
     for event in follow_events(endpoint) if args.follow else endpoint.events():
-        print(format_event(event), flush=args.follow)
+        print(json.dumps(event) if args.json else format_event(event), flush=args.follow)
     return 0
 
 

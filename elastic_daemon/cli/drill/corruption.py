@@ -26,6 +26,8 @@ DETECTION_TIMEOUT_S = 120.0
 REPAIR_TIMEOUT_S = 300.0
 FAST_POLL_INTERVAL_S = 0.05
 CACHED_TOKENS = 16
+SCRAPE_WAIT_S = 70.0
+"""Prometheus scrapes once a minute by default."""
 MIN_AUDIT_RANKS = 3
 
 
@@ -73,7 +75,7 @@ async def run_corruption_drill(
     options: DrillOptions, corruption: Corruption, display: ProgressDisplay
 ) -> CorruptionResult:
     """Run the drill in a temporary daemon. Raises ElasticError if it cannot be carried out."""
-    endpoint, flags = options.endpoint, ("--integrity-checks", "on")
+    endpoint, flags = options.endpoint, ("--integrity-checks", "on", "--port", str(options.port or 0))
     async with (
         start_daemon(
             options.ranks, display, flags, tls=endpoint.tls, fallback_dir=endpoint.runtime_dir, corruptible=True
@@ -119,6 +121,9 @@ async def run_corruption_drill(
             after=summarize_health(after),
         )
         daemon.keep_log = not result.passed
+        if options.port is not None:
+            display.phase(f"serving {daemon.url}/metrics for another {SCRAPE_WAIT_S:g} s")
+            await asyncio.sleep(SCRAPE_WAIT_S)
         return result
 
 

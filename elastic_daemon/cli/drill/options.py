@@ -17,7 +17,7 @@ from elastic_daemon.wire.corruption_fault import Corruption
 class DrillOptions:
     """The command's arguments. An empty `kill` selects a random rank, and `corruption` replaces the kill.
 
-    `ranks` and `integrity_checks` only apply to a temporary daemon.
+    `ranks`, `integrity_checks` and `port` only apply to a temporary daemon.
     """
 
     endpoint: DaemonEndpoint
@@ -29,6 +29,7 @@ class DrillOptions:
     seed: int
     corruption: Corruption | None = None
     integrity_checks: str | None = None
+    port: int | None = None
 
     @classmethod
     def parse(cls, args: argparse.Namespace) -> DrillOptions:
@@ -51,12 +52,13 @@ class DrillOptions:
             seed=args.seed if args.seed is not None else random.randrange(10**6),
             corruption=_parse_corruption(args, kill),
             integrity_checks=args.integrity_checks,
+            port=args.port,
         )
 
 
 def _parse_corruption(args: argparse.Namespace, ranks: tuple[int, ...]) -> Corruption | None:
     if args.fault != "corrupt":
-        for name in ("damage", "target"):
+        for name in ("damage", "target", "port"):
             if getattr(args, name) is not None:
                 raise ConfigError(f"--{name}: only applies to --fault corrupt")
         return None

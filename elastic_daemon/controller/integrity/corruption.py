@@ -110,7 +110,7 @@ class CorruptionHandler:
             core.publish()  # the ranks are parked, and the fence of the next group repairs them
         elif reloads:
             cause = "; ".join(reloads)
-            coordinator.begin_recovery(cause).add_cause(cause)
+            coordinator.begin_recovery(cause).add_fault(cause)
             coordinator.fence_new_epoch()
 
     def _record(self, finding: Finding) -> tuple[Repair, dict[int, str]]:

@@ -58,7 +58,8 @@ class ReplicatedState:
 
     `config` is a digest of the model and the rank settings. `lineage` is the id of the head that started the group, and
     `generation` counts the adoptions since then. `revision` orders the states of one generation. `commit` is that
-    of a Hugging Face model, which `config` does not cover. `heads` is from `list_heads`.
+    of a Hugging Face model, which `config` does not cover. `heads` is from `list_heads`. `is_stopping` is whether the
+    head was asked to stop.
     """
 
     config: str
@@ -69,6 +70,7 @@ class ReplicatedState:
     barred: dict[str, str]
     commit: str = ""
     heads: tuple[str, ...] = ()
+    is_stopping: bool = False
 
 
 @dataclass(frozen=True)

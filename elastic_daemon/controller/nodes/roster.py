@@ -50,6 +50,7 @@ class NodeRecord:
     ranks: dict[p.Identity, tuple[int, ...]] = field(default_factory=dict)
     offer: RankOffer | None = None  # an earlier head's ranks, until this one has decided whether to adopt them
     model: NodeModel | None = None
+    checkpoint_error: str | None = None
     has_joined: bool = False
     is_leaving: bool = False
     essential_at: float = -math.inf  # when it was last silent but too important to drop

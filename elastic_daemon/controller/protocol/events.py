@@ -392,6 +392,8 @@ class GpuSeen:
     uuid: str
     fit: bool
     reason: str = ""
+    pci_address: str | None = field(default=None, compare=False)
+    serial: str | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)

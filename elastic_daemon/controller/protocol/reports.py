@@ -35,6 +35,7 @@ class RecoveryReport:
     seconds: Mapping[str, float]  # for each `RecoveryPhase`, and their sum as "total"
     requests: RequestCounts | None  # None if no front end reported them
     planned: bool = False  # a scale-down alone caused it
+    has_fault: bool = True  # false if only scaling, a drain or a new supervisor caused it
 
 
 class OperationKind(StrEnum):

@@ -61,7 +61,7 @@ class CollectiveFaultHandler:
             return coordinator.exclude_ranks({culprit: reason}, kill=True)
         fail_requests = response is FaultResponse.FAIL_REQUESTS
         cause = reason if fail_requests else fault.reason
-        coordinator.begin_recovery(cause).add_cause(cause)
+        coordinator.begin_recovery(cause).add_fault(cause)
         if fail_requests:
             core.record_event("requests_given_up", epoch=core.epoch, reason=reason)
         coordinator.fence_new_epoch(hold=not fail_requests)

@@ -38,6 +38,7 @@ class Recovery:
         self.cause = cause
         self.lost: tuple[Identity, ...] = ()
         self.retired = 0  # how many of `lost` left for a scale-down
+        self.has_fault = False  # a loss, a failed collective or a corruption is among its causes
         self.joining: tuple[Identity, ...] = ()
         self.failed_regroups = 0  # consecutive, with the same members
         self.failed_joins = 0  # how often the joining ranks were excluded
@@ -58,6 +59,13 @@ class Recovery:
         self.add_cause(reason)
         self.failed_regroups = 0
         self._blame.clear()
+
+    def add_fault(self, reason: str, lost: Iterable[Identity] | None = None) -> None:
+        self.has_fault = True
+        if lost is None:
+            self.add_cause(reason)
+        else:
+            self.add_lost(lost, reason)
 
     def add_joining(self, records: Iterable[RankRecord]) -> None:
         self.joining += tuple(record.identity for record in records)
@@ -97,8 +105,8 @@ class Recovery:
             kind, ranks = RecoveryKind.GROW if self.joining else RecoveryKind.REGROUP, self.joining
         seconds = {phase.value: duration for phase, duration in self._seconds.items()}
         seconds["total"] = now - self._started_at
-        planned = 0 < self.retired == len(self.lost)
-        return RecoveryReport(epoch, kind, tuple(rank for rank, _ in ranks), self.cause, seconds, requests, planned)
+        numbers, is_scale_down = tuple(rank for rank, _ in ranks), 0 < self.retired == len(self.lost)
+        return RecoveryReport(epoch, kind, numbers, self.cause, seconds, requests, is_scale_down, self.has_fault)
 
 
 class FaultResponse(StrEnum):

@@ -202,7 +202,7 @@ class RecoveryCoordinator:
         elif lost_members:
             cause = "; ".join(f"rank {rank}: {reason}" for rank, reason in reasons.items())
             self.fault_streak.reset()
-            self.begin_recovery(cause, detected_at).add_lost(lost_members, cause)
+            self.begin_recovery(cause, detected_at).add_fault(cause, lost_members)
             if core.phase is Phase.UNAVAILABLE:
                 core.ranks.next_epoch()
                 self._regroup()  # only updates the reason; the survivors stay parked

@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Iterable
+from typing import cast
 
+from prometheus_client import REGISTRY, Counter
 from prometheus_fastapi_instrumentator.metrics import Info, default
 from starlette.datastructures import Headers
 from starlette.requests import Request
@@ -23,6 +25,15 @@ def get_request_recorder() -> Callable[[Info], None]:
     recorder = default()
     assert recorder is not None, "the HTTP metrics are registered only here"
     return recorder
+
+
+def create_error_series(routes: Iterable[BaseRoute]) -> None:
+    """Export the server errors of inference routes at 0, or Prometheus would miss the first ones."""
+    get_request_recorder()
+    requests = cast(Counter, REGISTRY._names_to_collectors["http_requests_total"])
+    for route in routes:
+        if isinstance(route, Route) and "POST" in (route.methods or ()):
+            requests.labels(method="POST", status="5xx", handler=route.path)
 
 
 class HttpMetrics:

@@ -77,8 +77,9 @@ STEP_DOWN_TIMEOUT_S: Final = 5.0
 class SupervisorResources(NamedTuple):
     """The resources that a supervisor receives from the master process.
 
-    `supervision` is systemd's notification config. `snapshot_record`, `events` and `recoveries` are shared by all
-    supervisors. `generation` counts the earlier ones. `ready_notified` is whether systemd knows that the daemon serves.
+    `supervision` is systemd's notification config. `snapshot_record`, `events`, `recoveries` and `metrics` are shared
+    by all supervisors. `generation` counts the earlier ones. `ready_notified` is whether systemd knows that the daemon
+    serves. `is_upgrade` is whether the previous supervisor made room for this one.
     """
 
     runtime: RuntimePaths
@@ -90,8 +91,10 @@ class SupervisorResources(NamedTuple):
     snapshot_record: SharedRecord
     events: SharedLog
     recoveries: SharedLog
+    metrics: SharedRecord
     generation: int
     ready_notified: bool
+    is_upgrade: bool = False
 
 
 class Master:
@@ -121,7 +124,7 @@ class Master:
         self._environ = environ or {}
         self._fence = runtime.initialize()
         self._kv_pool_dir = PoolDirectory(runtime, wanted=kv_pool)
-        self._snapshot_record = SharedRecord()
+        self._snapshot_record, self._metrics = SharedRecord(), SharedRecord()
         self._events, self._recoveries = SharedLog(), SharedLog()
         self._supervision = NotifyConfig.pop_from_env() if shim is None else shim.supervision
         self._notify_socket = NotifySocket(self._supervision.address) if shim is None else shim
@@ -248,6 +251,7 @@ class Master:
             self._snapshot_record,
             self._events,
             self._recoveries,
+            self._metrics,
             self._generation,
             self._is_ready_notified,
         )
@@ -358,6 +362,7 @@ class Master:
             self._is_ready_notified,
             fingerprint,
             tuple(listener.fileno() for listener in self._listeners[1:]),
+            self._metrics.fd,
         )
         with successor_end:
             self._successor = Successor(handoff, master_end, self._environ, close=[self._signals])

@@ -57,11 +57,12 @@ class HandoffState:
     ready_notified: bool
     fingerprint: str
     extra_listener_fds: tuple[int, ...] = ()
+    metrics_fd: int | None = None
 
     @property
     def fds(self) -> tuple[int, ...]:
         others = self.zygote_fd, self.link_fd, self.snapshot_fd, self.events_fd, self.recoveries_fd
-        return self.listener_fd, *self.extra_listener_fds, *others
+        return self.listener_fd, *self.extra_listener_fds, *others, *filter(None, [self.metrics_fd])
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -77,7 +77,7 @@ class ActionExecutor:
                 links.frontend_process.kill()
             case p.RecordEvent():
                 links.frontend.record_event(action.name, action.fields)
-                links.metrics.integrity.record_event(action.name, action.fields)
+                links.metrics.record_event(action.name, action.fields)
             case p.RecoveryDone():
                 self._record_recovery(action.report)
             case p.OperationChanged():

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
+from elastic_daemon import __version__
 from elastic_daemon.api.operation_tracker import OperationTracker
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.health_report import HealthView, PlacementView
+from elastic_daemon.controller.health_report import BuildView, HealthView, PlacementView
 from elastic_daemon.errors import StartError
 from elastic_daemon.head.supervisor.fingerprint import protocol_fingerprint
 from elastic_daemon.head.supervisor.head_node import describe_watchdog
 from elastic_daemon.head.supervisor.links import Links
 from elastic_daemon.head.supervisor.persistence import Persistence
+from elastic_daemon.head.supervisor.reload import Reloader
 from elastic_daemon.head.supervisor.restart_gate import RestartGate
 from elastic_daemon.node.watchdog.process import read_known_gpus
+from elastic_daemon.settings.reference import mask_settings
 from elastic_daemon.settings.schema import WatchdogMode
 from elastic_daemon.wire.master_messages import SteppedDown, UpgradeRejected
+from elastic_daemon.wire.zygote_messages import ModelInfo
 from watchdog.gpu_names import resolve_gpu_uuid
 
 RELAY_WAIT_S = 30.0
@@ -25,8 +30,10 @@ RELAY_WAIT_S = 30.0
 
 
 class SupervisorControlPlane:
-    def __init__(self, links: Links, persistence: Persistence, restart_gate: RestartGate, url: str) -> None:
-        self._links, self._persistence, self._restart_gate = links, persistence, restart_gate
+    def __init__(
+        self, links: Links, persistence: Persistence, restart_gate: RestartGate, reloader: Reloader, url: str
+    ) -> None:
+        self._links, self._persistence, self._restart_gate, self._reloader = links, persistence, restart_gate, reloader
         self.url = url
         self.events, self.metrics, self.recoveries = links.events, links.metrics, links.frontend.recoveries
         self.max_ranks = links.get_settings().effective_max_ranks
@@ -67,7 +74,28 @@ class SupervisorControlPlane:
             watchdog=replace(watchdog, reason=watchdog_errors or None),
             refusal_reason=links.frontend.refusal_reason,
             previous_reports=self.recoveries.latest,
+            build=_describe_build(node.model),
+            checkpoint_errors={name: record.checkpoint_error for name, record in links.roster.nodes.items()},
+            needs_restart=self._reloader.needs_restart,
         )
+
+    def diagnostics(self) -> dict[str, Any]:
+        nodes = self._links.roster.nodes.items()
+        return {
+            "settings": mask_settings(self._links.get_settings()),
+            "gpus": [asdict(gpu) | {"host": name or "localhost"} for name, node in nodes for gpu in node.gpus or ()],
+        }
+
+    def begin_reload(self) -> dict[str, Any]:
+        """Reload the settings, or raise ConfigError. The front end applies them shortly afterwards."""
+        with self._links.systemd.reloading(self._links.frontend.call_when_applied):
+            return self._reloader.reload()
+
+    async def reload(self) -> dict[str, Any]:
+        result, applied = self.begin_reload(), asyncio.Event()
+        self._links.frontend.call_when_applied(applied.set)
+        await applied.wait()
+        return result
 
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
         """Send a `Call` to every active rank and return the results by rank."""
@@ -109,4 +137,11 @@ class SupervisorControlPlane:
         return result.version
 
     def step_down(self) -> None:
+        self.metrics.save()
         self._links.master.send(SteppedDown())
+
+
+def _describe_build(model: ModelInfo | None) -> BuildView:
+    if model is None:
+        return BuildView()
+    return BuildView(__version__, model.release, model.vllm_version, model.weights_id, model.commit)

@@ -118,7 +118,7 @@ class FrontendLink:
         """Count the requests that the front end last reported in flight as lost."""
         self._peer = None
         self._affected.give_up()
-        self._record_lost(self.in_flight, "the front end exited")
+        self.record_lost(self.in_flight, "the front end exited")
         self.in_flight, self.in_flight_by_rank, self.resuming = 0, {}, 0
         self._metrics.kv_pool_protected.set(math.nan)
         self.refusal_reason = None
@@ -177,7 +177,7 @@ class FrontendLink:
                 self._metrics.preserved.labels("moved").inc(count)
                 self._events.record("requests_moved", {"rank": rank, "count": count})
             case RequestsLost(count=count, reason=reason):
-                self._record_lost(count, reason)
+                self.record_lost(count, reason)
             case ResponsesListed():
                 self._affected.on_listed(message)
             case FrontendStats():
@@ -212,7 +212,7 @@ class FrontendLink:
         if stats.load is not None:
             self._dispatch(stats.load)
 
-    def _record_lost(self, requests: int, reason: str) -> None:
+    def record_lost(self, requests: int, reason: str) -> None:
         if requests:
             self._metrics.lost.inc(requests)
             self._events.record("requests_lost", {"count": requests, "reason": reason})

@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -57,9 +57,10 @@ class Head:
         frontend: FrontendLink,
         events: EventLog,
         listeners: Sequence[socket.socket],
+        record_restart: Callable[[str], None],
     ) -> None:
         self._settings, self._loop, self._roster, self._agents, self._events = settings, loop, roster, agents, events
-        self._frontend, self._listeners = frontend, listeners
+        self._frontend, self._listeners, self._record_restart = frontend, listeners, record_restart
         self.saved_state: HeadSnapshot | None = None  # set once this head leads
         self.elected_at: float | None = None
         self._election: LeaderElection | None = None
@@ -146,13 +147,16 @@ class Head:
             self.saved_state = replace(head, lineage=adoption.state.lineage, generation=adoption.state.generation)
             ranks = sorted(rank for rank, _ in adoption.ranks)
             self._events.record("ranks_adopted", {"ranks": ranks, "hosts": sorted(set(adoption.ranks.values()))})
+            if not adoption.state.is_stopping:
+                self._record_restart("takeover")
         return adoption
 
     def replicate(self, snapshot: p.ControllerSnapshot, barred: Mapping[str, str]) -> None:
         if (head := self.saved_state) is not None:
             version = head.lineage, head.generation, time.monotonic_ns()  # it keeps rising in the next supervisor
             state = make_portable(snapshot), dict(barred), self._commit
-            self._agents.replicate(ReplicatedState(self._config_digest, *version, *state, heads=head.heads))
+            replicated = ReplicatedState(self._config_digest, *version, *state, heads=head.heads)
+            self._agents.replicate(replace(replicated, is_stopping=snapshot.stop_by is not None))
             if self._election is not None:
                 self._election.model = describe_model(self._config_digest, self._commit)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.concurrency import BackgroundTasks
@@ -60,6 +61,11 @@ class Links:
         await self.frontend_process.start(lambda: self.frontend.settings, self.get_settings().tls)
 
 
+def record_restart(events: EventLog, metrics: Metrics, cause: str) -> None:
+    metrics.record_restart(cause)
+    events.record("unplanned_restart", {"cause": cause})
+
+
 def build_links(
     get_settings: Callable[[], Settings],
     resources: SupervisorResources,
@@ -69,7 +75,7 @@ def build_links(
 ) -> Links:
     """`open_public_port` is called whenever no front end accepts connections."""
     settings, runtime = get_settings(), resources.runtime
-    events, metrics = EventLog(resources.events), Metrics()
+    events, metrics = EventLog(resources.events), Metrics(resources.metrics)
     loop = ControlLoop(is_takeover=predecessor is not None)
     tasks = BackgroundTasks(loop.abort)
 
@@ -93,14 +99,16 @@ def build_links(
     ranks = RankLinks(frontend, nodes, roster.barrier, metrics, loop.dispatch, settings.log_level)
     verdicts = VerdictIntake(events, metrics, loop.health_snapshot, loop.dispatch, frontend.report_gpu_fault)
     transfers = KvTransferCoordinator(nodes.send, events, loop.dispatch)
-    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, transfers, systemd.report_progress)
+    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, transfers, systemd.report_progress, events)
 
     owner = HeadNodeOwner(loop, reports, master, settings.runtime_dir)
     saved_node = None if predecessor is None else predecessor.node
     node = Node(make_node_config(settings), owner, events, runtime, resources.fence, resources.zygote, saved_node)
     nodes.add(HEAD_NODE, NodeLink(node.handle))
     agents = AgentLinks(roster, nodes, reports, events, settings.runtime_dir, loop.finish)
-    head = Head(settings, loop, roster, agents, frontend, events, resources.listeners)
+    head = Head(
+        settings, loop, roster, agents, frontend, events, resources.listeners, partial(record_restart, events, metrics)
+    )
 
     def on_frontend_gone() -> None:
         frontend.on_exit()

@@ -13,6 +13,7 @@ from elastic_daemon.head.supervisor.frontend_link import FrontendLink
 from elastic_daemon.head.supervisor.kv_transfers import KvTransferCoordinator
 from elastic_daemon.head.supervisor.rank_link import RankLinks, make_exit_event
 from elastic_daemon.head.supervisor.verdicts import VerdictIntake
+from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire import node_messages as m
 from elastic_daemon.wire.zygote_messages import DownloadProgress
 
@@ -26,6 +27,7 @@ class NodeReports:
     verdicts: VerdictIntake
     transfers: KvTransferCoordinator
     report_progress: Callable[[str], None]
+    events: EventLog
 
     def handle(self, node: str, report: m.NodeReport) -> None:
         """Raise ReportRejected for a verdict that does not apply."""
@@ -51,6 +53,8 @@ class NodeReports:
                     self.dispatch(seen)
             case m.NodeVerdict(body):
                 self.verdicts.on_verdict(node, body)
+            case m.CheckpointStatus(error):
+                self._on_checkpoint_status(node, error)
             case p.Standstill():
                 self.dispatch(report)
             case p.CopiesListed() | p.CopiesDropped():
@@ -61,6 +65,11 @@ class NodeReports:
                 self.report_progress(str(report) if node == HEAD_NODE else f"node {node} is {report}")
             case _:
                 assert_never(report)
+
+    def _on_checkpoint_status(self, name: str, error: str | None) -> None:
+        if error != (node := self.roster.nodes[name]).checkpoint_error:
+            self.events.record("checkpoint_status", {"host": name or "localhost", "error": error})
+        node.checkpoint_error = error
 
     def forget_rank(self, identity: p.Identity) -> None:
         self.ranks.remove_rank(identity)

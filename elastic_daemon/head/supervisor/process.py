@@ -6,6 +6,7 @@ The listening socket, the runtime directory and the zygote belong to the master 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import signal
 import time
@@ -33,8 +34,9 @@ from elastic_daemon.head.supervisor.expert_sources import (
     needs_cached_checkpoint,
 )
 from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
+from elastic_daemon.head.supervisor.history import HistoryWriter, Run, restore_history
 from elastic_daemon.head.supervisor.http_servers import HttpServers
-from elastic_daemon.head.supervisor.links import build_links
+from elastic_daemon.head.supervisor.links import build_links, record_restart
 from elastic_daemon.head.supervisor.persistence import Persistence
 from elastic_daemon.head.supervisor.reload import Reloader, TerminalMonitor
 from elastic_daemon.head.supervisor.restart_gate import GateState, RestartGate, choose_gate_state
@@ -69,8 +71,12 @@ class Supervisor:
         sources: SettingsSources,
         resources: SupervisorResources,
         predecessor: SupervisorSnapshot | None = None,
+        crashed: Run | None = None,
     ) -> None:
-        """`sources` are read again on each reload. The ranks and the front end of a `predecessor` are still running."""
+        """`sources` are read again on each reload. The ranks and the front end of a `predecessor` are still running.
+
+        `crashed` is the previous daemon, if it ended without a request to stop.
+        """
         self.settings = settings
         self._predecessor = predecessor
         self._started_at = time.monotonic()
@@ -85,12 +91,16 @@ class Supervisor:
             self._open_public_port,
             lambda: links.tasks.spawn(self._on_service_restart()),
         )
+        port = int(resources.listeners[0].getsockname()[1])
+        self._record_start(resources, port, crashed)
         self._reloader = Reloader(sources, settings, self._apply_settings, links.events)
         self._persistence = Persistence(links, resources.snapshot_record, predecessor)
         self._restart_gate = RestartGate(links.get_settings)
-        port = int(resources.listeners[0].getsockname()[1])
         url = local_url(settings.host, port, secure=settings.tls is not None)
-        self.plane = SupervisorControlPlane(links, self._persistence, self._restart_gate, url)
+        self.plane = SupervisorControlPlane(links, self._persistence, self._restart_gate, self._reloader, url)
+        self._history = HistoryWriter(
+            self.plane, settings, links.runtime.path, lambda: self._has_served or bool(crashed)
+        )
         app = make_control_app(self.plane)
         watchdog = None if settings.watchdog is WatchdogMode.OFF else links.head_node.watchdog_handler
         public, internal = (
@@ -100,18 +110,28 @@ class Supervisor:
         self._http = HttpServers(public, internal, resources.listeners, settings, links.tasks)
         self._control = ControlServer(links.ranks, links.frontend, links.agents if settings.hosts_listen else None)
         links.loop.exit.add_done_callback(lambda _: self._release_waiters())
-        if predecessor is None:
-            fields = {"host": settings.host, "port": port, "runtime_dir": str(links.runtime.path)}
-            links.events.record("starting", fields)
-        else:
-            links.events.record("supervisor_replaced", {"lives": resources.generation, "version": __version__})
+        if predecessor is not None:
             stopping = predecessor.controller.stop_by is not None
             state = choose_gate_state(has_served=self._has_served, stopping=stopping, frontend_ready=False)
             self._restart_gate.set_state(state)
 
+    def _record_start(self, resources: SupervisorResources, port: int, crashed: Run | None) -> None:
+        links = self.links
+        if self._predecessor is not None:
+            links.events.record("supervisor_replaced", {"lives": resources.generation, "version": __version__})
+            if not resources.is_upgrade:
+                links.metrics.record_restart("supervisor")
+            return
+        if crashed is not None:
+            record_restart(links.events, links.metrics, "crash")
+            links.frontend.record_lost(crashed.in_flight, "the daemon crashed")
+        fields = {"host": self.settings.host, "port": port, "runtime_dir": str(links.runtime.path)}
+        links.events.record("starting", fields)
+
     async def run(self) -> int:
         """Serve until stopped and return the exit code. Raise ElasticError if startup fails."""
-        links = self.links
+        links, result = self.links, None
+        history = asyncio.create_task(run_with_restart("history", self._history.run))
         try:
             await self._start()
             result = await self._serve()
@@ -124,7 +144,9 @@ class Supervisor:
                 links.loop.on_unexpected_error(error)
             raise
         finally:
+            history.cancel()
             await self._clean_up()
+            await self._history.close(on_request=result is not None and result.code == 0)
 
     async def _clean_up(self) -> None:
         """Let children and tasks finish before the master process removes the runtime directory."""
@@ -252,8 +274,8 @@ class Supervisor:
         """Reload the settings, or stop if the signal comes from a closing terminal."""
         if self._terminal.has_closed(time.monotonic()):
             return self._request_stop("the terminal was closed")
-        with self.links.systemd.reloading(self.links.frontend.call_when_applied):
-            self._reloader.reload()
+        with contextlib.suppress(ConfigError):  # an event has the reason
+            self.plane.begin_reload()
 
     def _apply_settings(self, settings: Settings, changed: tuple[str, ...]) -> None:
         links = self.links
@@ -283,7 +305,9 @@ class Supervisor:
     async def _on_service_restart(self) -> None:
         """Handle `systemctl restart` by reloading and upgrading in place, unless the ranks must restart too."""
         try:
-            if needs_restart := self._reloader.reload():
+            with contextlib.suppress(ConfigError):  # the successor reports it
+                self._reloader.reload()
+            if needs_restart := self._reloader.needs_restart:
                 raise StartError(f"these changed settings require restarting the ranks: {', '.join(needs_restart)}")
             if not self.plane.automation:
                 self.plane.set_automation(True)
@@ -339,4 +363,5 @@ async def run_supervisor(resources: SupervisorResources, settings: Settings, sou
     if predecessor is not None:
         settings = predecessor.settings.restore()
         configure_logging(settings.log_level)
-    return await Supervisor(settings, sources, resources, predecessor).run()
+    crashed = await restore_history(settings, resources) if predecessor is None else None
+    return await Supervisor(settings, sources, resources, predecessor, crashed).run()

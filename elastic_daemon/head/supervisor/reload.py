@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 import structlog
 
@@ -69,16 +70,23 @@ class Reloader:
     running: Settings
     apply: Callable[[Settings, tuple[str, ...]], None]
     events: EventLog
+    needs_restart: tuple[str, ...] = ()
 
-    def reload(self) -> tuple[str, ...]:
-        """Return the names of changes that need a restart. Invalid settings only record a `reload_failed` event."""
+    def __post_init__(self) -> None:
+        for event in self.events.after(0):  # those of earlier supervisors
+            if event.name in ("starting", "reloaded"):
+                self.needs_restart = tuple(event.fields.get("needs_restart", ()))
+
+    def reload(self) -> dict[str, Any]:
+        """Return the fields of the `reloaded` event. Raise ConfigError for invalid settings, and change nothing."""
         try:
             loaded = self.sources.load()
             diff = diff_settings(self.running, loaded.settings)
             self.apply(diff.settings, diff.applied)
         except (ConfigError, OSError) as error:
             self.events.record("reload_failed", {"reason": str(error)})
-            return ()
+            raise ConfigError(str(error)) from error
+        self.needs_restart = diff.needs_restart
         self.running = diff.settings
         for warning in loaded.ambiguities:
             log.warning("setting_ambiguous", reason=warning)
@@ -89,4 +97,4 @@ class Reloader:
             "needs_restart": list(diff.needs_restart),
         }
         self.events.record("reloaded", fields)
-        return diff.needs_restart
+        return fields

@@ -64,7 +64,7 @@ class VerdictIntake:
         if verdict.gpu is None and not ranks:
             raise ReportRejected(404, f"rank {verdict.rank} has no live incarnation {verdict.incarnation}")
         self._seen_ids.append(verdict.id)
-        self._record(verdict)
+        self._record(verdict, [rank.rank for rank in snapshot.ranks if verdict.gpu in rank.gpus] if snapshot else [])
         issued_at = time.monotonic() - min(max(0.0, time.time() - verdict.at), MAX_VERDICT_AGE_S)
         event = p.TelemetryVerdict(
             verdict.subject, ranks, verdict.verdict, verdict.act, verdict.description, issued_at, bool(verdict.of_host)
@@ -77,8 +77,11 @@ class VerdictIntake:
                 self._clear_suspicion(incarnation)
         self._dispatch(event)
 
-    def _record(self, verdict: VerdictBody) -> None:
-        self._metrics.record_verdict(verdict.signal or "none", verdict.verdict.value)
+    def _record(self, verdict: VerdictBody, ranks: list[int]) -> None:
+        labels = verdict.signal or "none", verdict.verdict.value
+        self._metrics.record_verdict(*labels)
+        if verdict.gpu is not None and verdict.verdict in (p.VerdictKind.DRAIN, p.VerdictKind.EXCLUDE):
+            self._metrics.locations.record_verdict(verdict.gpu, ranks, *labels)
         fields = verdict.model_dump(mode="json", exclude_none=True, exclude={"id", "epoch", "at"})
         self._events.record("verdict", {"epoch": verdict.epoch, **fields})
 

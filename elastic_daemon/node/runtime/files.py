@@ -32,7 +32,7 @@ FALLBACK_TEMP_DIR: Final = "elastic-daemon-tmp"
 """Likewise, a temporary directory for systems without a writable one."""
 
 SUBDIR_PATTERNS: Final[Mapping[str, re.Pattern[str]]] = {
-    "scratch": re.compile(r"fence|store|kv-pool|torch-\d+|lifeline-\d+(-\d+)?|references-[\d.-]+"),
+    "scratch": re.compile(r"fence|store|kv-pool|state-dir|torch-\d+|lifeline-\d+(-\d+)?|references-[\d.-]+"),
     "experts": re.compile(r"\d+-\d+\.expert|\.rank-\d+(-\d+)?\.tmp"),
 }
 """The names of the files that a daemon creates in each subdirectory."""

@@ -51,10 +51,11 @@ def load_state(path: Path, log_prefix: str, parse: Callable[[Mapping[str, Any]],
         return None
 
 
-def save_state(path: Path, **fields: Any) -> None:
-    """Write a state file durably. Raise OSError."""
+def save_state(path: Path, *, durable: bool = True, **fields: Any) -> None:
+    """Write a state file. Raise OSError."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_atomically(path, json.dumps({"version": STATE_VERSION, **fields, "at": time.time()}).encode())
+    contents = json.dumps({"version": STATE_VERSION, **fields, "at": time.time()}).encode()
+    write_atomically(path, contents, durable=durable)
 
 
 def load_barred(settings: Settings) -> dict[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -109,10 +109,10 @@ class WatchdogHandler:
         if not self._accepts_lists:
             raise ReportRejected(503, NOT_CONFIGURED)
         listed = self._filter_allowed(body)
-        known = self.gpus.initial or () if self.last_list is None else [gpu.uuid for gpu in self.last_list.gpus]
-        vanished = [uuid for uuid in known if uuid not in {gpu.uuid for gpu in listed}]
+        known = self.last_list.gpus if self.last_list else [p.GpuSeen(uuid, True) for uuid in self.gpus.initial or ()]
+        vanished = [old for old in known if old.uuid not in {gpu.uuid for gpu in listed}]
         unreplaced = vanished[: max(0, len(known) - len(listed))]
-        self.last_list = NodeGpus((*listed, *(p.GpuSeen(uuid, False, REASON_NOT_LISTED) for uuid in unreplaced)))
+        self.last_list = NodeGpus((*listed, *(replace(gpu, fit=False, reason=REASON_NOT_LISTED) for gpu in unreplaced)))
         self._report(self.last_list)
 
     def on_verdict(self, verdict: VerdictBody) -> None:
@@ -136,4 +136,5 @@ class WatchdogHandler:
         for gpu in listed:
             if gpu.uuid not in allowed and self.gpus.allowed.record_foreign(gpu):
                 self._events.record("gpu_not_ours", {"gpu": gpu.uuid, "slot": gpu.slot})
-        return tuple(p.GpuSeen(gpu.uuid, gpu.fit, gpu.reason) for gpu in body.gpus if gpu.uuid in allowed)
+        own = (gpu for gpu in body.gpus if gpu.uuid in allowed)
+        return tuple(p.GpuSeen(gpu.uuid, gpu.fit, gpu.reason, gpu.slot, gpu.serial) for gpu in own)

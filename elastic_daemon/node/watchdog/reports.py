@@ -55,6 +55,7 @@ class GpuBody(_Body):
     uuid: str = Field(min_length=1, max_length=200)
     index: int | None = Field(None, ge=0)
     slot: str | None = Field(None, min_length=1, max_length=100)
+    serial: str | None = Field(None, max_length=100)
     fit: bool
     reason: str = Field("", max_length=2000)
     verdict: p.VerdictKind

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import structlog
 
 from elastic_daemon import patches
-from elastic_daemon.errors import ConfigError, StartError, explain_import_errors
+from elastic_daemon.errors import MANUAL_URL, ConfigError, StartError, explain_import_errors
 from elastic_daemon.vllm_compat import devices
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.imports.breakable_graphs import breakable_cudagraph_imports
@@ -46,7 +46,7 @@ def import_engine(*, gpuless: bool = False) -> None:
     # torch warns about missing Triton at every start. It is not needed on CPU, and on GPUs vLLM reports it better.
     logging.getLogger("torch._library.triton").setLevel(logging.ERROR)
     if hidden := hide_broken_packages():
-        hint = "only multimodal models need them: see docs/features/multimodal.md"
+        hint = f"only multimodal models need them: see {MANUAL_URL}/docs/features/multimodal.md"
         log.info("optional_packages_unusable", errors=hidden, hint=hint)
     if gpuless:
         from elastic_daemon.vllm_compat.imports.gpuless import use_gpuless_platform

@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from elastic_daemon import patches
-from elastic_daemon.errors import StartError
+from elastic_daemon import __version__, patches
 from elastic_daemon.node.network import warn_if_fabrics_unused, warn_if_nvls_enabled
 from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES, source_digest
 from elastic_daemon.node.zygote.imports import has_cuda, require_cuda_uninitialized
@@ -132,17 +131,13 @@ def _download(deployment: Deployment, snapshots: HubSnapshots) -> str:
 
 
 def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
-    """Enable the KV pool, and return the fields of `ModelInfo` that describe it. An error only disables the pool."""
+    """Enable the KV pool, and return the fields of `ModelInfo` that describe it."""
     from elastic_daemon.vllm_compat.kv_transfer import pool_config
 
     deployment, config = model.deployment, model.deployment.config
     if refusal := pool_config.find_pool_refusal(config):
         return {"kv_pool_refusal": refusal}
-    try:
-        checkpoint_digest = model.digest
-    except StartError as error:
-        return {"kv_pool_refusal": str(error)}
-    model.kv_pool_digest = pool_config.compute_model_digest(config, checkpoint_digest, deployment.adapters)
+    model.kv_pool_digest = pool_config.compute_model_digest(config, model.digest, deployment.adapters)
     return {
         "kv_bytes_per_token": pool_config.estimate_kv_bytes_per_token(config),
         "kv_cache_bytes": (config.cache_config.kv_cache_memory_bytes or 0) * deployment.tp_size,
@@ -153,6 +148,7 @@ def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
 def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo:
     from elastic_daemon.vllm_compat.config.rank import get_required_config
     from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
+    from elastic_daemon.vllm_compat.versions import get_vllm_version
 
     deployment = model.deployment
     return ModelInfo(
@@ -172,6 +168,9 @@ def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo
         ),
         {} if model.checkpoint is None else model.checkpoint.files,
         **kv_pool_info,
+        weights_id=model.weights_id,
+        release=__version__,
+        vllm_version=get_vllm_version(),
     )
 
 

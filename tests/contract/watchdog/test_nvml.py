@@ -416,7 +416,8 @@ def test_unwritable_state_does_not_stop_monitoring(tmp_path: Path, simulated: tu
 
 def test_watchdog_in_a_terminal_exits_on_hangup(tmp_path: Path, simulated: object) -> None:
     terminal, child_end = os.openpty()
-    command = ["setsid", "--ctty", sys.executable, "-m", "watchdog.cli", "run", "--runtime-dir", str(tmp_path)]
+    command = ["env", "--default-signal=HUP", "setsid", "--ctty"]  # the tests may run under nohup
+    command += [sys.executable, "-m", "watchdog.cli", "run", "--runtime-dir", str(tmp_path)]
     with subprocess.Popen(
         [*command, "--simulated", "--state-dir", str(tmp_path)], stdin=child_end, cwd=ROOT
     ) as process:

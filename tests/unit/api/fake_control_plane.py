@@ -61,6 +61,12 @@ class FakeControlPlane:
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
         return {}
 
+    def diagnostics(self) -> dict[str, Any]:
+        return {"settings": {}, "gpus": []}
+
+    async def reload(self) -> dict[str, Any]:
+        return {"file": None, "applied": [], "values": {}, "needs_restart": []}
+
     async def upgrade(self) -> str:
         if self.successor_version is None:
             raise StartError("it is too old")

@@ -214,6 +214,7 @@ ALLOWED = {
     "/automation": "GET, POST",
     "/autoscale": "GET, POST",
     "/scale_elastic_ep": "POST",
+    "/reload": "POST",
     "/upgrade": "POST",
     "/is_scaling_elastic_ep": "POST",
     "/ranks/{rank}/exclude": "POST",
@@ -278,7 +279,7 @@ def test_other_paths_are_not_control_paths(path: str) -> None:
 
 def test_unknown_methods_count_as_mutating() -> None:
     read = {"/health", "/livez", "/readyz", "/metrics", "/events", "/experts", "/experts/verify", "/operations"}
-    read |= {"/placement", "/recoveries", "/totals", "/dashboard"}
+    read |= {"/placement", "/recoveries", "/totals", "/dashboard", "/diagnostics"}
     for path in CONTROL_PATHS | CONTROL_TEMPLATES:
         for method in ("POST", "PUT", "DELETE", "PATCH", "TRACE", "MADE-UP"):
             assert is_mutating_request(method, path.replace("{", "").replace("}", "")) is (

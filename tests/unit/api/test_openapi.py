@@ -39,7 +39,7 @@ def test_operations_document_their_body_security_and_errors() -> None:
     for path, methods in document()["paths"].items():
         for method, operation in methods.items():
             mutating = is_mutating_request(method.upper(), re.sub(r"[{}]", "", path))
-            admin = mutating or path == "/experts/verify"
+            admin = mutating or path in ("/experts/verify", "/diagnostics")
             assert (operation["security"] == [{"key": []}]) == admin, path
             assert ("requestBody" in operation) == (mutating and path in REQUEST_BODIES), path
             assert set(operation["responses"]) >= ({"400", "401", "409", "503"} if mutating else {"401", "503"})

@@ -1,4 +1,4 @@
-"""Checkpoint changes that would fail the next recovery are logged in advance."""
+"""Checkpoint changes that would fail the next recovery are reported in advance."""
 
 import asyncio
 import os
@@ -29,60 +29,63 @@ def make_model_info(model):
     return ModelInfo("m", 16, 8, directory=str(model), files=identify_files(str(model)))
 
 
-async def check_and_get_logs(monitor):
-    with capture_logs() as logs:
-        await monitor.check()
-    return logs
+class Monitor(CheckpointMonitor):
+    def __init__(self, model_info):
+        self.errors = []
+        super().__init__(model_info, lambda status: self.errors.append(status.error))
+
+    async def find_error(self):
+        await self.check()
+        return self.errors[-1]
 
 
 async def test_unchanged_files_are_not_opened(model, monkeypatch):
-    monitor = CheckpointMonitor(make_model_info(model))
+    monitor = Monitor(make_model_info(model))
     os.utime(model / "config.json", (1, 1))
-    assert not await check_and_get_logs(monitor)
+    assert not await monitor.find_error()
     monkeypatch.setattr(file_identity, "open", None, raising=False)
-    assert not await check_and_get_logs(monitor)
+    assert not await monitor.find_error()
 
 
 async def test_changed_mtime_is_logged_once_with_its_fix(model):
-    monitor = CheckpointMonitor(make_model_info(model))
+    monitor = Monitor(make_model_info(model))
     for name in SHARDS:
         os.utime(model / name, (1, 1))
-    first, *dates = await check_and_get_logs(monitor)
-    assert first["event"] == "checkpoint_unusable" and "4 more" in first["reason"]
+    with capture_logs() as dates:
+        assert "4 more" in await monitor.find_error()
+        assert await monitor.find_error()
     assert [entry["file"] for entry in dates] == SHARDS
-    assert not await check_and_get_logs(monitor)
     await asyncio.to_thread(subprocess.check_call, ["sh", "-ec", "\n".join(entry["if_same_bytes"] for entry in dates)])
-    assert [entry["event"] for entry in await check_and_get_logs(monitor)] == ["checkpoint_usable"]
+    assert not await monitor.find_error()
 
 
 async def test_hub_snapshot_only_has_to_exist(model):
-    monitor = CheckpointMonitor(ModelInfo("m", 16, 8, directory=str(model)))
-    assert not await check_and_get_logs(monitor)
+    monitor = Monitor(ModelInfo("m", 16, 8, directory=str(model)))
+    assert not await monitor.find_error()
     shutil.rmtree(model)
-    assert "No such file" in (await check_and_get_logs(monitor))[0]["reason"]
+    assert "No such file" in await monitor.find_error()
 
 
-async def test_hung_storage_is_logged_while_it_hangs(model, monkeypatch):
-    monitor, responds, listdir = CheckpointMonitor(make_model_info(model)), threading.Event(), os.listdir
+async def test_hung_storage_is_reported_while_it_hangs(model, monkeypatch):
+    monitor, responds, listdir = Monitor(make_model_info(model)), threading.Event(), os.listdir
     monkeypatch.setattr(os, "listdir", lambda path: responds.wait(30) and listdir(path))
-    with capture_logs() as logs:
-        task = asyncio.create_task(monitor.check(timeout_s=0))
-        async with asyncio.timeout(30):
-            while not logs:
-                await asyncio.sleep(0.01)
-        responds.set()
-        await task
-    assert [entry["event"] for entry in logs] == ["checkpoint_unusable", "checkpoint_usable"]
+    task = asyncio.create_task(monitor.check(timeout_s=0))
+    async with asyncio.timeout(30):
+        while not monitor.errors:
+            await asyncio.sleep(0.01)
+    responds.set()
+    await task
+    assert [bool(error) for error in monitor.errors] == [True, False]
 
 
 async def test_child_process_accesses_storage_before_a_thread(model, monkeypatch):
     """A thread that hangs on FUSE would keep its process from exiting."""
-    monitor, accesses, listdir, call = CheckpointMonitor(make_model_info(model)), [], os.listdir, subprocess.call
+    monitor, accesses, listdir, call = Monitor(make_model_info(model)), [], os.listdir, subprocess.call
     monkeypatch.setattr(os, "listdir", lambda path: accesses.append("thread") or listdir(path))
     monkeypatch.setattr(
         subprocess, "call", lambda command, **kwargs: accesses.append((command[-1], call(command, **kwargs)))
     )
-    assert not await check_and_get_logs(monitor)
+    assert not await monitor.find_error()
     assert accesses == [(str(model), 0), "thread"]
 
 
@@ -90,10 +93,8 @@ async def test_files_are_compared_with_their_state_at_startup(model):
     """This also holds after a supervisor failover, and on a node that learns its model later."""
     model_infos = [None, make_model_info(model)]
     (model / SHARDS[0]).unlink()
-    with capture_logs() as logs:
-        task = asyncio.create_task(watch_checkpoint(lambda: model_infos.pop(0) if model_infos else None, 0.001))
-        async with asyncio.timeout(30):
-            while not logs:
-                await asyncio.sleep(0.01)
-        task.cancel()
-    assert logs[0]["event"] == "checkpoint_unusable" and SHARDS[0] in logs[0]["reason"]
+    reports = asyncio.Queue()
+    watch = watch_checkpoint(lambda: model_infos.pop(0) if model_infos else None, reports.put_nowait, 0.001)
+    task = asyncio.create_task(watch)
+    assert SHARDS[0] in (await asyncio.wait_for(reports.get(), 30)).error
+    task.cancel()

@@ -17,6 +17,7 @@ from unittest.mock import Mock
 import pytest
 from rich.console import Console
 
+from elastic_daemon import __version__
 from elastic_daemon.cli import client
 from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.client import DaemonEndpoint
@@ -58,7 +59,8 @@ def test_status_exit_code_and_header(
 def test_status_shows_all_fields(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with serving(Plane(), socket_dir):
         run("status", "--runtime-dir", str(socket_dir))
-    header, summary, columns, first, second, recovery = (line.rstrip() for line in capsys.readouterr().out.splitlines())
+    header, summary, version, columns, first, second, recovery = map(str.rstrip, capsys.readouterr().out.splitlines())
+    assert __version__ in version
     assert header == "degraded: rank 2: process ended [not markup]"
     assert summary == (
         "model tiny-moe · epoch 7 · ranks 3/4 active · expert safety - · survivable losses 1 · in flight 12"

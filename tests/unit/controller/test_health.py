@@ -105,6 +105,7 @@ def test_body_before_the_engine_is_configured() -> None:
 def test_body() -> None:
     body = json.loads(json.dumps(view().to_json()))
     assert body.keys() == {
+        *("version", "engine_version", "vllm_version", "weights", "commit", "checkpoint_error", "needs_restart"),
         "autoscale",
         "status",
         "reason",
@@ -154,8 +155,8 @@ def test_requests_of_a_suspect_are_counted() -> None:
     [
         ("127.0.0.1", "http://127.0.0.1:80"),
         ("0.0.0.0", "http://127.0.0.1:80"),
-        ("::", "http://[::1]:80"),
-        ("[::]", "http://[::1]:80"),
+        ("::", "http://127.0.0.1:80"),
+        ("[::]", "http://127.0.0.1:80"),
         ("localhost", "http://localhost:80"),
     ],
 )

@@ -18,6 +18,7 @@ from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.protocol import RecoveryKind
 from elastic_daemon.controller.recovery.record import RecoveryPhase
+from elastic_daemon.gateway.metrics import PREFIX, Count
 from elastic_daemon.telemetry.exposition import RegistryRenderer
 from elastic_daemon.telemetry.integrity import NON_FINITE_OUTCOMES
 from elastic_daemon.telemetry.metrics import PRESERVED_LABELS, Metrics
@@ -56,6 +57,10 @@ def samples() -> dict[str, tuple[str, set[str]]]:
     """Map each exported sample name to its metric and labels."""
     metrics = {name: (type_, set(labels)) for name, (type_, labels) in EXPORTED.items()}
     metrics |= {name: (metric["type"], set(metric["labels"])) for name, metric in VLLM.items()}
+    for count in Count:
+        name, reason = count.value
+        metrics[PREFIX + name] = "counter", {"reason"} if reason else set()
+    metrics[f"{PREFIX}upstream_ready"] = "gauge", {"upstream"}
     found = {}
     for name, (type_, labels) in metrics.items():
         for suffix in ("_bucket", "_sum", "_count") if type_ == "histogram" else ("",):
@@ -121,11 +126,11 @@ def test_alert_has_a_summary_and_a_runbook_link(alert: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert["alert"])
 def test_first_occurrence_fires_an_alert(alert: dict[str, Any]) -> None:
-    """A series that starts at 1 has not increased. It must be exported at 0, or the alert must detect new series."""
+    """A series that starts at 1 has not increased. It must be exported at 0."""
     fresh = Metrics().render(FakeControlPlane(AUTOSCALE_POLICY).health())
     there = [sample for family in text_string_to_metric_families(fresh) for sample in family.samples]
     for name, matchers in re.findall(r"\b(?:increase|rate)\((elastic_\w+)(?:\{([^}]*)\})?\[", alert["expr"]):
-        if f"unless {name}{{{matchers}}} offset" in " ".join(alert["expr"].split()):
+        if name.startswith(PREFIX):  # a gateway always exports all its series
             continue
         wanted = [[(label, value) for value in values.split("|")] for label, values in MATCHER.findall(matchers)]
         for chosen in itertools.product(*wanted):

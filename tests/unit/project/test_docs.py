@@ -59,6 +59,7 @@ TOP_LEVEL_DIRS = (
 DIRS_WITH_DOC_LINKS = ("elastic_daemon", "watchdog", "bench", "deploy", "systemd")
 
 VLLM_FLAGS_IN_PROSE = {
+    "--disable-uvicorn-access-log",
     "--attention-backend", "--attention-config", "--aux-output-config", "--code-revision", "--compilation-config",
     "--cpu-offload-gb", "--cudagraph-metrics", "--data-parallel-address", "--data-parallel-rpc-port",
     "--data-parallel-size-local", "--data-parallel-start-rank", "--disable-hybrid-kv-cache-manager",
@@ -84,6 +85,7 @@ OTHER_TOOLS_FLAGS = {
     *("--create", "--durations", "--hypothesis-profile", "--from-file", "--local-dir", "--no-deps"),
     *("--extra", "--extra-index-url", "--gpus", "--no-annotate", "--python-version", "--shm-size", "--stop-timeout"),
     *(
+        "--api-versions",
         "--cascade",
         "--build-arg",
         "--labels",

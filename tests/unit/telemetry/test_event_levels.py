@@ -23,7 +23,7 @@ def test_docs_list_the_level_of_each_event() -> None:
     assert levels.keys() >= WARNING_EVENTS | ERROR_EVENTS
     assert {name for name, (_, exception) in levels.items() if exception} == INFO_OVERRIDES.keys()
     for name, (_, values) in INFO_OVERRIDES.items():
-        assert {str(value) for value in values} <= set(re.findall(r"\w+", levels[name][1]))
+        assert {"null" if value is None else str(value) for value in values} <= set(re.findall(r"\w+", levels[name][1]))
 
 
 @pytest.mark.parametrize(

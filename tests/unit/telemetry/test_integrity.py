@@ -27,8 +27,9 @@ async def supervisor(clean_environment, socket_dir):
 
 async def test_the_supervisor_counts_findings_checks_and_requests(supervisor) -> None:
     front_end = Mock()
-    corruption = p.RecordEvent("corruption_detected", {"cause": "checksum", "action": "reload", "last_good_at": None})
-    execute(supervisor, corruption, p.RecordEvent("audit_inconclusive", {}), p.RecordEvent("gpu_barred", {}))
+    found = {"cause": "checksum", "action": "reload", "last_good_at": None, "rank": 1, "gpu": "GPU-1@b", "host": "b"}
+    audit = p.RecordEvent("audit_inconclusive", {"ranks": [0, 1], "gpus": ["GPU-0@a", "GPU-1@b"]})
+    execute(supervisor, p.RecordEvent("corruption_detected", found), audit, p.RecordEvent("gpu_barred", {}))
     for rank in range(2):
         supervisor.links.ranks.on_message(Mock(), p.RankChecked(rank, rank + 1, 1, 0, 4.0, 0.25, ()))
     supervisor.links.frontend.on_connect(front_end)
@@ -41,7 +42,10 @@ async def test_the_supervisor_counts_findings_checks_and_requests(supervisor) ->
         ("elastic_integrity_check_seconds_total", ""): 0.5,
         ("elastic_non_finite_logits_total", "failed"): 3,
     }
-    assert render_metrics(supervisor.links.metrics).items() >= expected.items()
+    samples = render_metrics(supervisor.links.metrics)
+    assert samples.items() >= expected.items()
+    located = {labels for name, labels in samples if name == "elastic_corruption_timestamp_seconds"}
+    assert located == {"b,GPU-1,reload,checksum,1", "a,GPU-0,none,audit,0,1", "b,GPU-1,none,audit,0,1"}
 
 
 def test_gauges_follow_the_serving_rank_that_is_furthest_behind() -> None:

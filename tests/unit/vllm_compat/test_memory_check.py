@@ -40,7 +40,7 @@ def warned(directory: Path, usable: float | None, **options: Any) -> list[dict[s
 @pytest.mark.parametrize(
     ("model", "options", "hint"),
     [
-        ("nvidia/Kimi-K2.5-NVFP4", {"ranks": 4, "slots": 128, "usable": 165}, "--survive-losses 0 needs 151 GiB"),
+        ("nvidia/Kimi-K2.5-NVFP4", {"ranks": 4, "slots": 128, "usable": 165}, "--survive-losses 0 needs 152 GiB"),
         ("deepseek-ai/DeepSeek-V3", {"ranks": 8, "slots": 37, "usable": 73}, "`elastic-daemon plan`"),
         ("deepseek-ai/DeepSeek-V4-Pro", {"ranks": 1, "shards": 8, "slots": 384, "usable": 73}, "`elastic-daemon plan`"),
     ],

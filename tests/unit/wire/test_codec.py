@@ -121,6 +121,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         a.NodeWatchdogStatus("the watchdog exited with status 3", True),
         a.AgentHeartbeat({7: "aGVsbG8="}),
         a.AgentLeaving(30.0),
+        n.CheckpointStatus("a file is missing"),
         n.KvPortOpened("1f", "10.0.0.2", 4711),
         n.KvTransferEnded("1f", 3, 4096),
         p.CopiesListed(((0, 3),)),

@@ -32,6 +32,20 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetName(nvmlDevice_t device, char *name, unsi
     return driver_copy_string(gpu.name, name, length);
 }
 
+NVML_EXPORT nvmlReturn_t nvmlDeviceGetSerial(nvmlDevice_t device, char *serial, unsigned int length)
+{
+    ENTER(device, IDENTITY, serial);
+    char text[24];
+    snprintf(text, sizeof text, "SIM-%.12s", gpu.uuid + strlen(gpu.uuid) - strnlen(gpu.uuid, 12));
+    return driver_copy_string(text, serial, length);
+}
+
+NVML_EXPORT nvmlReturn_t nvmlDeviceGetVbiosVersion(nvmlDevice_t device, char *version, unsigned int length)
+{
+    ENTER(device, IDENTITY, version);
+    return driver_copy_string("00.00.00.00.00", version, length);
+}
+
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetIndex(nvmlDevice_t device, unsigned int *index)
 {
     ENTER(device, IDENTITY, index);

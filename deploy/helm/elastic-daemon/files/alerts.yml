@@ -15,6 +15,29 @@ groups:
           description: "The scrape failed, so the daemon is down or unreachable. /metrics responds even while the front end is down."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#daemon-down"
 
+      - alert: UnplannedRestart
+        expr: time() - elastic_unplanned_restart_timestamp_seconds{cause=~"crash|takeover"} < 900
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has restarted after a {{ $labels.cause }}"
+          description: "Nobody had asked the daemon or its previous head to stop. The events before unplanned_restart show what it was doing."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#unplanned-restart"
+
+      - alert: ServiceInterrupted
+        # This needs no stored state, so it also covers a replaced pod.
+        expr: >-
+          elastic_status{status="starting"} == 1
+          and on (job, instance) max_over_time(elastic_status{status=~"ok|degraded"}[2h]) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} was serving, and is starting again"
+          description: "It serves nothing until its ranks have loaded. The `doing` field of /health shows the progress."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#service-interrupted"
+
       - alert: Unavailable
         expr: elastic_status{status="unavailable"} == 1
         for: 10s
@@ -52,7 +75,11 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} serves with fewer ranks than its target"
-          description: "Lost ranks have not rejoined within 15 minutes: no GPU is usable, or they fail to start. /health gives the reason for each."
+          description: >-
+            Lost ranks have not rejoined within 15 minutes: no GPU is usable, or they fail to start.
+            {{ range printf `elastic_rank_info{instance=%q,state=~"excluded|starting"}` $labels.instance | query -}}
+            Rank {{ .Labels.rank }} on {{ .Labels.Hostname }}{{ with .Labels.UUID }} ({{ . }}){{ end }} is {{ .Labels.state }}. {{ end -}}
+            /health gives the reason for each.
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#degraded"
 
       - alert: NoSpareCopies
@@ -85,6 +112,30 @@ groups:
           description: "Clients saw an error. The requests_lost event gives the reason."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-lost"
 
+      - alert: RequestsRefused
+        expr: increase(elastic_requests_refused_total[5m]) > 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} refuses requests"
+          description: "Clients got 503, because the queue was full or they had waited too long."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-refused"
+
+      - alert: RequestsFailing
+        # A stream that ends in an error has the status 200.
+        expr: >-
+          sum by (instance) (increase(http_requests_total{job="elastic-daemon",status="5xx"}[5m])
+          or increase(vllm:request_success_total{job="elastic-daemon",finished_reason="error"}[5m]))
+          > 0.01 * sum by (instance) (increase(http_requests_total{job="elastic-daemon"}[5m]))
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} fails more than 1% of its requests"
+          description: "The access log has the status and the id of each."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-failing"
+
       - alert: SlowRecovery
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(elastic_client_gap_seconds_bucket[30m]))) > 1
         for: 0m
@@ -96,10 +147,10 @@ groups:
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#slow-recovery"
 
       - alert: RecoveringOften
-        # A scale-down is a shrink too, and is routine with autoscaling. Its counter is absent with --autoscale off.
+        # increase() extrapolates, so that three recoveries give slightly more than 3.
         expr: >-
           sum by (instance) (increase(elastic_recovery_seconds_count{kind=~"shrink|regroup",phase="total"}[1h])
-          or -increase(elastic_autoscale_scale_downs_total[1h])) > 3
+          or -increase(elastic_planned_recoveries_total[1h])) > 3.5
         for: 0m
         labels:
           severity: warning
@@ -119,39 +170,43 @@ groups:
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#watchdog-down"
 
       - alert: GpuExcluded
-        # A signal has no series before its first verdict, so increase() misses that one. New series therefore count
-        # too, unless Prometheus itself has been scraping for less than ten minutes.
-        expr: >-
-          increase(elastic_watchdog_verdicts_total{verdict=~"drain|exclude"}[10m]) > 0
-          or (elastic_watchdog_verdicts_total{verdict=~"drain|exclude"}
-          unless elastic_watchdog_verdicts_total{verdict=~"drain|exclude"} offset 10m)
-          and on (job, instance) up offset 10m
+        expr: time() - elastic_gpu_verdict_timestamp_seconds < 600
         for: 0m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: the watchdog has marked a GPU unhealthy"
+          summary: "{{ $labels.instance }}: GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} is unhealthy"
           description: "Signal {{ $labels.signal }}. The event `verdict` has the evidence."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gpu-excluded"
 
+      - alert: CheckpointUnusable
+        expr: elastic_checkpoint_usable == 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }}: the checkpoint on {{ $labels.Hostname }} has changed or cannot be read"
+          description: "No rank there can restart, and a recovery that needs it fails. /health has the checkpoint_error."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#checkpoint-unusable"
+
       - alert: CorruptionDetected
-        expr: increase(elastic_corruptions_total[10m]) > 0
+        expr: time() - elastic_corruption_timestamp_seconds{action!="none"} < 600
         for: 0m
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} may have sent wrong answers"
-          description: "A rank failed its {{ $labels.cause }}; the action was {{ $labels.action }}. The event corruption_detected has the GPU and the time of the last good check."
+          description: "GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} failed its {{ $labels.cause }}; the action was {{ $labels.action }}. The event corruption_detected has the time of the last good check."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#corruption-detected"
 
       - alert: AuditInconclusive
-        expr: increase(elastic_integrity_inconclusive_audits_total[10m]) > 0
+        expr: time() - elastic_corruption_timestamp_seconds{action="none"} < 600
         for: 0m
         labels:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }}: ranks compute different results from the same input"
-          description: "No majority identifies the faulty GPU, so it keeps serving. The event audit_inconclusive names the candidates."
+          description: "No majority identifies the faulty GPU, so it keeps serving. GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} is a candidate."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#audit-inconclusive"
 
       - alert: NonFiniteLogits
@@ -175,13 +230,13 @@ groups:
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#integrity-check-overdue"
 
       - alert: IntegritySelfTestFailed
-        expr: elastic_integrity_unchecked_ranks > 0
+        expr: elastic_rank_info{self_test="failed"} == 1
         for: 0m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} ranks serve without integrity checks"
-          description: "The checks failed their self-test there, so changed weights would go unnoticed. /health has each rank's integrity_error."
+          summary: "{{ $labels.instance }}: GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} serves without integrity checks"
+          description: "The checks failed their self-test there, so changed weights would go unnoticed. /health has the integrity_error."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#integrity-self-test-failed"
 
       - alert: ControlLoopSlow
@@ -215,6 +270,16 @@ groups:
           description: "A rank loss would not be recovered, and no alert on elastic_ metrics can fire. See the log."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#supervisor-missing"
 
+      - alert: SupervisorReplaced
+        expr: time() - elastic_unplanned_restart_timestamp_seconds{cause="supervisor"} < 900
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }}: the supervisor crashed or hung"
+          description: "Another has taken over, and no request was lost. The log has supervisor_died."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#supervisor-replaced"
+
       - alert: QueueGrows
         expr: sum by (instance) (vllm:num_requests_waiting) > 2 * sum by (instance) (vllm:num_requests_running) and sum by (instance) (vllm:num_requests_waiting) > 16
         for: 5m
@@ -224,3 +289,33 @@ groups:
           summary: "{{ $labels.instance }}: more requests are waiting than running"
           description: "Too few ranks for the load, or a rank is slow: compare vllm:inter_token_latency_seconds by engine."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#queue-grows"
+
+      - alert: GatewayDown
+        expr: up{job="elastic-gateway"} == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "gateway {{ $labels.instance }} is not responding"
+          description: "Its connections are lost. Clients can reconnect through another gateway."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-down"
+
+      - alert: GatewayLostRequests
+        expr: increase(elastic_gateway_requests_lost_total[10m]) > 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "gateway {{ $labels.instance }} has lost requests"
+          description: "The reason was {{ $labels.reason }}."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-lost-requests"
+
+      - alert: GatewayWithoutDaemon
+        expr: up{job="elastic-gateway"} == 1 unless on (instance) elastic_gateway_upstream_ready == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "gateway {{ $labels.instance }} has no ready daemon"
+          description: "Requests wait, and get 503 after the hold timeout."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-without-daemon"

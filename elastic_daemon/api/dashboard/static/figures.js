@@ -1,4 +1,4 @@
-// The row of key figures. Request counts, token counts and client gaps are totals since the daemon started.
+// The row of key figures. Request counts, token counts and client gaps are totals that survive a crash.
 
 import { duration, el, keyed, plural, setText } from "./dom.js";
 
@@ -21,8 +21,20 @@ function autoscaleRows({ mode, enabled, reason, demand_ranks: demand, ...state }
   ];
 }
 
+function loadRows(load) {
+  const show = (value, format) => (value === null || value === undefined ? "—" : format(value));
+  const window = load ? "in the last 30 s" : "needs vLLM's metrics";
+  return [
+    ["Throughput", show(load?.outputRate, COMPACT.format), "", `output tokens/s, ${window}`],
+    ["Prefill", show(load?.promptRate, COMPACT.format), "", "prompt tokens/s"],
+    ["TTFT", show(load?.ttft, duration), "", `mean, ${window}`],
+    ["KV cache", show(load?.cacheUsage, (share) => `${(100 * share).toFixed(share < 0.1 ? 1 : 0)}%`), load?.cacheUsage > 0.9 ? "warn" : "", "used on the fullest rank"],
+    ["Waiting", show(load?.waiting, String), "", "requests"],
+  ];
+}
+
 // `totals` is null until it has been fetched.
-export function showFigures(parent, { health, recoveries, totals }) {
+export function showFigures(parent, { health, recoveries, totals, load }) {
   const { target, active } = health.data_parallel_size;
   const report = recoveries.filter((row) => row.kind !== "start").at(-1);
   const total = (...names) => (totals ? String(names.reduce((sum, name) => sum + totals.requests[name], 0)) : "—");
@@ -34,13 +46,14 @@ export function showFigures(parent, { health, recoveries, totals }) {
     ["Ranks serving", `${active} / ${target}`, active < target ? "warn" : "", "of the target"],
     ["Survivable losses", health.survivable_losses < 0 ? "too few" : String(health.survivable_losses), health.survivable_losses < 1 ? "warn" : "", safety === null ? "ranks" : safety < 0 ? "ranks; an expert is only on disk" : `ranks; ${safety} without a disk read`],
     ["In flight", String(health.in_flight), "", "requests, including held ones"],
-    ["Kept", total("kept"), "", "requests, since the daemon started"],
+    ["Kept", total("kept"), "", "requests, since the last planned start"],
     ["Replayed", total("replayed", "restarted"), "", "requests of lost ranks"],
-    ["Lost", total("lost"), totals?.requests.lost ? "bad" : "", "requests, since the daemon started"],
+    ["Lost", total("lost"), totals?.requests.lost ? "bad" : "", "requests, since the last planned start"],
     ["Last pause", report ? duration(report.seconds.total) : "none yet", "", report ? `${report.kind}, until all requests resumed` : "no recovery so far"],
     ["Client gap", gaps?.count ? formatP99(gaps) : "—", "", gaps?.count ? `p99 of ${plural(gaps.count, "token gap")}` : "none measured yet"],
     ["Restored", tokens("restored"), "", "tokens, from the KV pool"],
     ["Recomputed", tokens("recomputed"), "", "tokens of moved requests"],
+    ...loadRows(load),
     ...(health.autoscale ? autoscaleRows(health.autoscale) : []),
   ];
   keyed(

@@ -5,14 +5,16 @@ import { SILENCE_LIMIT_S, STATUS_STYLES, advise } from "./advice.js";
 import { ago, byId, clock, el, keyed, list, setIcon, setText } from "./dom.js";
 import { showFigures } from "./figures.js";
 import { HeatMap } from "./heatmap.js";
+import { measureLoad } from "./load.js";
 import { confirmRankAction, confirmScale } from "./operations.js";
-import { get, hasKey, setKey, streamEvents } from "./source.js";
+import { get, getText, hasKey, setKey, streamEvents } from "./source.js";
 import { showTiles } from "./tiles.js";
 import { drawStrip, showRecoveries } from "./timeline.js";
 
 const POLL_MS = 1000;
 const IDLE_POLL_MS = 5000;
 const GROUP_POLL_MS = 10000;
+const LOAD_POLL_MS = 4000;
 const DEBOUNCE_MS = 60;
 const RECONNECT_MS = 2000;
 const MAX_EVENTS = 60;
@@ -27,6 +29,7 @@ const state = {
   events: [],
   automation: null,
   totals: null,
+  load: null,
   lastResponseAt: 0, // of /health or the event stream
   pendingSince: 0, // when the oldest unanswered /health request was sent, or 0
   statusSince: Date.now(),
@@ -39,6 +42,7 @@ let streamAbort = null;
 let timer = 0;
 let groupStale = true;
 let nextGroupPollAt = 0;
+let nextLoadPollAt = 0;
 let refreshing = false;
 let refreshAgain = false;
 
@@ -101,6 +105,12 @@ async function refreshTotals() {
   if (before && JSON.stringify(before.tokens) !== JSON.stringify(state.totals.tokens)) groupStale = true;
 }
 
+async function refreshLoad() {
+  if (state.needsKey || Date.now() < nextLoadPollAt) return;
+  nextLoadPollAt = Date.now() + LOAD_POLL_MS;
+  state.load = await getText("metrics").then(measureLoad, () => null);
+}
+
 const lastEventId = () => state.events.at(-1)?.id ?? 0;
 
 // Returns whether the event is new.
@@ -128,7 +138,7 @@ async function refresh() {
     if (withGroup) nextGroupPollAt = Date.now() + GROUP_POLL_MS;
     await refreshHealth();
     if (isFirst) render();
-    await Promise.all([refreshTotals(), withGroup ? refreshGroup() : null, state.streaming ? null : refreshEvents()]);
+    await Promise.all([refreshTotals(), refreshLoad(), withGroup ? refreshGroup() : null, state.streaming ? null : refreshEvents()]);
   } catch {
     groupStale = true; // `render` shows how long the daemon has been silent
   }
@@ -197,7 +207,7 @@ function render() {
   byId("key-button").dataset.set = String(hasKey());
   setText(byId("key-button"), hasKey() ? "Key ✓" : "Key");
   if (!health?.ranks) return;
-  setText(byId("model"), `${health.model}, epoch ${health.epoch}`);
+  setText(byId("model"), `${health.version}, ${health.model}, epoch ${health.epoch}`);
   showFigures(byId("figures"), state);
   showTiles(byId("tiles"), health, state.placement, (action, rank) => confirmRankAction(action, rank, state));
   const size = byId("scale-size");

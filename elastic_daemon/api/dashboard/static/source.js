@@ -40,6 +40,8 @@ export async function get(path, acceptedStatuses = [200]) {
   return body;
 }
 
+export const getText = async (path) => (await request(path)).text();
+
 // The daemon requires the JSON content type, which a cross-origin page cannot send. `newKey` is kept if it is accepted.
 export async function post(path, payload, newKey = "") {
   const token = newKey.trim() || key;

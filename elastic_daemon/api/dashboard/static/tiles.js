@@ -24,7 +24,8 @@ const ACTIONS = {
 
 const MAX_LARGE_TILES = 16;
 
-const shortGpu = (gpu) => (gpu ? (gpu.length > 12 ? `${gpu.slice(0, 4)}…${gpu.slice(-4)}` : gpu) : "—");
+// A prefix, which `elastic-daemon release` accepts.
+const shortGpu = (gpu) => (gpu ? gpu.slice(0, 12) : "—");
 
 // `placement` covers all layers, or is null. A button click calls `onAction(action, rank)`.
 export function showTiles(parent, health, placement, onAction) {

@@ -123,8 +123,8 @@ def test_supported_flags_are_read_by_code_that_runs() -> None:
 def test_ignored_flags_are_found(parser: argparse.ArgumentParser) -> None:
     defaults = vars(parser.parse_args([]))
     assert find_ignored_flags(defaults, defaults) == {}
-    given = vars(parser.parse_args(["--disable-uvicorn-access-log", "--all2all-backend", "mori_low_latency"]))
-    assert list(find_ignored_flags(given, defaults)) == ["disable_uvicorn_access_log", "all2all_backend"]
+    given = vars(parser.parse_args(["--uvicorn-log-level=debug", "--all2all-backend", "mori_low_latency"]))
+    assert list(find_ignored_flags(given, defaults)) == ["uvicorn_log_level", "all2all_backend"]
     given = vars(parser.parse_args(["--enable-dbo", "--uvicorn-log-level", "debug"]))
     assert list(find_ignored_flags(given, defaults)) == ["uvicorn_log_level", "enable_dbo"]
     assert list(find_ignored_flags(vars(parser.parse_args(["--enable-moe-shared-loras"])), defaults)) == [

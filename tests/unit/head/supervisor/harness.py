@@ -43,6 +43,7 @@ class Supervisors:
             snapshot_record=SharedRecord(),
             events=SharedLog(),
             recoveries=SharedLog(),
+            metrics=SharedRecord(),
             generation=0,
             ready_notified=False,
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
@@ -64,7 +65,8 @@ class Daemon:
 
     def reload(self, text: str) -> dict[str, object]:
         self.path.write_text(text)
-        self.reloader.reload()
+        with contextlib.suppress(ConfigError):
+            self.reloader.reload()
         return self.events.since(0)[-1]
 
 
@@ -91,7 +93,8 @@ async def test_invalid_file_changes_nothing(tmp_path: Path) -> None:
         event = daemon.reload(text)
         assert event["event"] == "reload_failed" and reason in str(event["reason"])
     path.unlink()
-    daemon.reloader.reload()
+    with pytest.raises(ConfigError):
+        daemon.reloader.reload()
     assert "No such file" in str(daemon.events.since(0)[-1]["reason"])
     assert daemon.applied == [] and daemon.settings.hold_timeout == 5
 

@@ -25,7 +25,7 @@ class Disk:
         self._write = write
         self.full, self.refused, self.gate = True, 0, None
 
-    def write(self, path, data):
+    def write(self, path, data, durable=True):
         if self.full:
             self.refused += 1
             raise OSError(errno.ENOSPC, "No space left on device")

@@ -1,0 +1,154 @@
+"""Keeps events and counters in the state directory, so that they survive a crash of the whole daemon.
+
+Between supervisors they pass through the master's shared memory. The first supervisor fills that from disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import structlog
+
+from elastic_daemon.api.routes.app import ControlPlane
+from elastic_daemon.concurrency import run_in_daemon_thread
+from elastic_daemon.head.master.process import SupervisorResources
+from elastic_daemon.node.runtime import history_files as names
+from elastic_daemon.node.runtime.state_files import STATE_VERSION, load_state, save_state
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.telemetry.exposition import MetricValues
+from watchdog.policy.state import write_atomically
+from watchdog.status import STATUS_FILE_NAME, status_path
+
+log = structlog.get_logger(__name__)
+
+SAVE_INTERVAL_S: Final = 0.5
+MAX_AGE_S: Final = 30 * 86400
+STORAGE_TIMEOUT_S: Final = 3.0
+"""Neither a start nor a stop waits longer for the state directory."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """A daemon's last known state. It `has_crashed` unless it has been asked to stop, or has never served."""
+
+    has_crashed: bool
+    in_flight: int
+    metrics: MetricValues
+
+
+async def restore_history(settings: Settings, resources: SupervisorResources) -> Run | None:
+    """If the previous daemon crashed, copy its events and counters to shared memory, and return its state."""
+    try:
+        run, events = await asyncio.wait_for(run_in_daemon_thread(lambda: _load(settings)), STORAGE_TIMEOUT_S)
+    except OSError as error:  # including the timeout
+        log.warning("history_unreadable", error=error.strerror or "the state directory does not respond")
+        return None
+    if run is not None:
+        resources.metrics.write(json.dumps(run.metrics).encode())
+        for event in events:
+            resources.events.append(json.dumps(event).encode())
+    return run
+
+
+def _load(settings: Settings) -> tuple[Run | None, list[dict[str, Any]]]:
+    directory = names.history_dir(settings)
+    _remove_abandoned(directory)
+    run = load_state(directory / names.RUN_FILE, "history", _parse_run)
+    if run is not None and run.has_crashed:
+        return run, load_state(directory / names.EVENTS_FILE, "history", _parse_events) or []
+    if run is not None:
+        shutil.rmtree(previous := names.previous_history_dir(directory), ignore_errors=True)
+        directory.rename(previous)
+    return None, []
+
+
+def _remove_abandoned(own: Path) -> None:
+    """Each pod has a new host name, and would leave a directory behind for good."""
+    for other in own.parent.glob(f"{names.HISTORY_PREFIX}*/{names.RUN_FILE}"):
+        with contextlib.suppress(OSError):
+            if other.parent != own and time.time() - other.stat().st_mtime > MAX_AGE_S:
+                shutil.rmtree(other.parent)
+
+
+def _parse_run(body: Mapping[str, Any]) -> Run:
+    return msgspec.convert(body, Run)  # its error is a ValueError
+
+
+def _parse_events(body: Mapping[str, Any]) -> list[dict[str, Any]]:
+    events = [{**event, "event": str(event["event"]), "time": float(event["time"])} for event in body["events"]]
+    first = int(events[0]["id"]) if events else 0
+    return [event | {"id": first + index} for index, event in enumerate(events)]
+
+
+class HistoryWriter:
+    """Writes what has changed, off the event loop. `has_served` also covers a daemon that this one continues."""
+
+    def __init__(self, plane: ControlPlane, settings: Settings, runtime: Path, has_served: Callable[[], bool]) -> None:
+        self._plane, self._settings, self._runtime, self._has_served = plane, settings, runtime, has_served
+        self._lock = asyncio.Lock()
+        self._saved_run: Run | None = None
+        self._saved_event_id = -1
+        self._error: str | None = None
+        self._is_stopped = False
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.shield(self._save())  # a canceled write would continue, and could overwrite the last one
+            await asyncio.sleep(SAVE_INTERVAL_S)
+
+    async def close(self, *, on_request: bool) -> None:
+        self._is_stopped = on_request
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._save(), STORAGE_TIMEOUT_S)
+
+    async def _save(self) -> None:
+        plane = self._plane
+        values = plane.metrics.save()  # also while the disk hangs
+        async with self._lock:
+            view, event_id = plane.health(), plane.events.newest_id
+            run = Run(self._has_served() and not self._is_stopped, view.in_flight, values)
+            files: dict[str, Mapping[str, Any]] = {}
+            if event_id != self._saved_event_id:
+                files = {
+                    names.EVENTS_FILE: {"events": [msgspec.Raw(event.text) for event in plane.events.after(0)]},
+                    names.RECOVERIES_FILE: {"recoveries": plane.recoveries.to_json()},
+                    names.STATUS_FILE: {"health": view.to_json()},
+                    names.DIAGNOSTICS_FILE: plane.diagnostics(),
+                }
+            elif run == self._saved_run:
+                return
+            encoded = {
+                name: msgspec.json.encode({"version": STATE_VERSION, **fields}, enc_hook=str)
+                for name, fields in files.items()
+            }
+            try:
+                await run_in_daemon_thread(lambda: self._write(run, encoded))
+            except OSError as error:
+                if self._error != error.strerror:
+                    log.warning("history_not_stored", error=error.strerror, file=error.filename)
+                self._error = error.strerror
+            else:
+                self._saved_run, self._saved_event_id, self._error = run, event_id, None
+
+    def _write(self, run: Run, files: Mapping[str, bytes]) -> None:
+        directory = names.history_dir(self._settings)
+        for level in (directory.parent, directory):
+            level.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for name, contents in files.items():
+            write_atomically(directory / name, contents, durable=name == names.EVENTS_FILE)
+        save_state(directory / names.RUN_FILE, durable=bool(files), **vars(run))
+        if files:
+            with contextlib.suppress(FileNotFoundError):  # the watchdog is off, or has stopped
+                evidence = status_path(self._runtime).read_bytes()
+                write_atomically(directory / STATUS_FILE_NAME, evidence, durable=False)
+            with contextlib.suppress(OSError):  # it exists
+                (self._runtime / names.STATE_DIR_LINK).symlink_to(directory.parent.absolute())
