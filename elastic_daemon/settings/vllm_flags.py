@@ -66,6 +66,7 @@ SUPPORTED_SERVER_FLAGS = frozenset({
     "api_server_count", "chat_template", "chat_template_content_format", "cohere_format",
     "default_chat_template_kwargs", "disable_fastapi_docs", "enable_auto_tool_choice", "enable_force_include_usage",
     "enable_log_deltas", "enable_log_outputs", "enable_offline_docs", "enable_per_request_metrics",
+    "disable_access_log_for_endpoints", "disable_uvicorn_access_log",
     "enable_prompt_token_ids", "enable_prompt_tokens_details", "enable_request_id_headers", "enable_scale_out",
     "enable_server_load_tracking", "enable_tokenizer_info_endpoint", "exclude_tools_when_tool_choice_none",
     "fingerprint_mode", "fingerprint_value", "log_error_stack", "lora_modules", "max_log_len", "max_tokenize_tokens",

@@ -58,6 +58,7 @@ def write_step(directory: Path, vocabulary: Mapping[str, int]) -> None:
         tensors |= {f"model.layers.{number}.{name}": tensor for name, tensor in layer.items()}
     config: dict[str, Any] = {
         "model_type": "step3p5",
+        "dtype": "float32",
         "architectures": ["Step3p5ForCausalLM"],
         "hidden_size": HIDDEN,
         "intermediate_size": INNER,
