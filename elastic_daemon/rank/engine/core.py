@@ -38,6 +38,7 @@ from elastic_daemon.rank.distributed.store_client import StoreClient
 from elastic_daemon.rank.engine.block_hashes import can_replace_hashes, make_block_hasher
 from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks, open_host_copies
 from elastic_daemon.rank.engine.grammar_isolation import isolate_grammars
+from elastic_daemon.rank.engine.intake import IntakePacer
 from elastic_daemon.rank.engine.outputs import OutputSender
 from elastic_daemon.rank.engine.prefill_budget import Activity
 from elastic_daemon.rank.engine.scheduler import ElasticScheduler
@@ -135,6 +136,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._store: StoreClient
         self._store_ready = threading.Event()
         self._instructions: queue.SimpleQueue[Instruction] = queue.SimpleQueue()
+        self._intake = IntakePacer()
         self._page = page
         self._steps = steps
         self._dummy_steps = DummyStepTracker(steps)
@@ -215,6 +217,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._start_seconds[name], self._phase_started_at = round(now - self._phase_started_at, 3), now
 
     def preprocess_add_request(self, request: EngineCoreRequest) -> tuple[Request, int]:
+        self._intake.admit(len(request.prompt_token_ids or ()))
         admitted, wave = super().preprocess_add_request(request)
         restore_output_tokens(admitted)
         return admitted, wave
@@ -232,6 +235,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._raise_if_fenced()
         self._dummy_steps.wait_all()  # they were launched before this step
         self._steps.on_step_output()
+        self._intake.on_step_end()
         if self._kv_pool is not None:  # before the aborts, so that a drained request leaves all its blocks
             with self._steps.storing_kv(self._kv_pool.count_store_bytes()):
                 self._kv_pool.on_step_completed(self.worker.model_runner.logits_guard.non_finite_req_ids)
