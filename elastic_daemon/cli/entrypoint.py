@@ -29,6 +29,9 @@ elastic-daemon: a command is required. To get started:
 
 VLLM_FLAG_COMMANDS = ("serve", "config")
 
+UNUSED_HTTP_MODULES = ("httpx._main", "httpcore._sync.http2", "httpcore._async.http2")
+"""The command line of httpx, and HTTP/2. Both are optional, and take a quarter of the time of `status` to import."""
+
 
 def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) -> None:
     """Run a command and exit with its status. `serve` replaces `run_serve`, in a daemon that is already running."""
@@ -58,6 +61,8 @@ def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) 
 
 
 def _run_client_command(argv: list[str]) -> int:
+    for name in UNUSED_HTTP_MODULES:
+        sys.modules.setdefault(name, None)  # type: ignore[arg-type]  # its import now raises ImportError
     args = make_client_parser().parse_args(argv)
     if args.command in ("status", "events"):
         from elastic_daemon.cli.commands.status import run_events, run_status

@@ -11,6 +11,7 @@ import math
 import os
 import socket
 import ssl
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -176,6 +177,7 @@ class ApiServer:
         self._fetch_metrics = fetch_metrics or self.render_local_metrics
         self._has_served = False
         self._in_handover = False
+        self._build_document: Callable[[], object] | None = None
         self._cert_reload_tasks: set[asyncio.Task[None]] = set()
         self._cert_reload_lock = asyncio.Lock()
         self._draining = asyncio.Event()
@@ -196,6 +198,7 @@ class ApiServer:
         self._llm = make_llm(deployment, self._client)
         exit_on_output_handler_failure(self._llm)
         openai_app = await make_app_with_retry(deployment, self._llm)
+        self._build_document = openai_app.openapi if openai_app.openapi_url else None
         state = openai_app.state
         offload_rendering(state, self._sandboxes)
         self._background = state.openai_serving_responses = BackgroundResponses(state.openai_serving_responses)
@@ -384,6 +387,9 @@ class ApiServer:
         if membership.serving and not self._has_served:
             self._has_served = True
             refresh_cache_info(self._llm)
+        if not membership.epoch and (build := self._build_document) is not None:
+            self._build_document = None
+            threading.Thread(target=build, daemon=True).start()  # it takes a second, and the ranks are still loading
         await self._proxy.on_supervisor_connected()
 
     def on_supervisor_lost(self) -> None:
