@@ -80,6 +80,9 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
+NO_ACCESS_LOG = "--disable-uvicorn-access-log"  # for both servers, because ours logs to the terminal
+
+
 @dataclass(frozen=True)
 class CpuCost:
     """CPU time per token for completions of one length, including the per-request overhead."""
@@ -179,7 +182,7 @@ def _spawn_stock(log: Path, *args: str) -> subprocess.Popen[bytes]:
 async def start_stock_frontend(directory: Path, args: argparse.Namespace) -> AsyncIterator[RunningServer]:
     log = (args.logs or Path(tempfile.mkdtemp(prefix="elastic-front-end-"))) / "stock.log"
     log.parent.mkdir(parents=True, exist_ok=True)
-    config, port = ServerConfig("cpu", args.model, flags=tuple(args.serve_args)), find_free_ports()
+    config, port = ServerConfig("cpu", args.model, flags=(*args.serve_args, NO_ACCESS_LOG)), find_free_ports()
     flags = stock_arguments(ServerSpec("stock", ServerKind.STOCK), config, port)
     async with _start_fake_engine(directory, 0, args) as (engine, *addresses):
         process = _spawn_stock(log, *addresses, *flags)
@@ -210,7 +213,7 @@ async def start_daemon_frontend(
     """Fork the front end from a real zygote, and act as its supervisor. It logs to our stderr."""
     served_name = ServerConfig("cpu", args.model).served_name
     name_flags = ("--served-model-name", served_name) if args.model is not None else ()
-    flags = (*name_flags, *args.serve_args, "--api-server-count", str(args.api_servers))
+    flags = (*name_flags, *args.serve_args, "--api-server-count", str(args.api_servers), NO_ACCESS_LOG)
     settings = Settings(model=args.model, data_parallel_size=args.ranks, device=Device.CPU, engine_flags=flags)
     exited = asyncio.Event()
 

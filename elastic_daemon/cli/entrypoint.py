@@ -5,6 +5,7 @@ Commands are imported on use, because `serve` and `agent` import most of the dae
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -28,6 +29,9 @@ elastic-daemon: a command is required. To get started:
 """
 
 VLLM_FLAG_COMMANDS = ("serve", "config")
+
+GC_THRESHOLD = 100_000
+"""Allocations. A client command makes fewer, nearly all of them by imports."""
 
 UNUSED_HTTP_MODULES = ("httpx._main", "httpcore._sync.http2", "httpcore._async.http2")
 """The command line of httpx, and HTTP/2. Both are optional, and take a quarter of the time of `status` to import."""
@@ -61,13 +65,18 @@ def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) 
 
 
 def _run_client_command(argv: list[str]) -> int:
+    gc.set_threshold(GC_THRESHOLD)
     for name in UNUSED_HTTP_MODULES:
         sys.modules.setdefault(name, None)  # type: ignore[arg-type]  # its import now raises ImportError
     args = make_client_parser().parse_args(argv)
-    if args.command in ("status", "events"):
-        from elastic_daemon.cli.commands.status import run_events, run_status
+    if args.command == "status":
+        from elastic_daemon.cli.commands.status import run_status
 
-        return run_status(args) if args.command == "status" else run_events(args)
+        return run_status(args)
+    if args.command == "events":
+        from elastic_daemon.cli.commands.events import run_events
+
+        return run_events(args)
     if args.command == "bundle":
         from elastic_daemon.cli.commands.bundle import run_bundle
 

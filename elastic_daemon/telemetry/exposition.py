@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, chain
 from typing import Any
@@ -65,6 +65,11 @@ def format_families(families: Iterable[MetricFamily]) -> str:
     for family in families:
         lines += [family.header, *[f"{name} {_format_value(value)}\n" for name, value in family.samples()]]
     return "".join(lines)
+
+
+def select_samples(text: str, names: Container[str]) -> str:
+    """Keep the samples with these names, as `prometheus_client` does for the parameter `name[]`."""
+    return "".join(match[0] for match in re.finditer(r"^([\w:]+).*\n", text, re.MULTILINE) if match[1] in names)
 
 
 def merge_families(processes: Iterable[Iterable[MetricFamily]]) -> tuple[MetricFamily, ...]:

@@ -273,7 +273,7 @@ if __name__ == "__main__":
     set_process_title("fork server")  # before the environment changes, or forks could not set their titles
     os.environ.update(SETTINGS)
     gc.disable()
-    from elastic_daemon.cli.commands import operate, status  # noqa: F401
+    from elastic_daemon.cli.commands import events, operate, status  # noqa: F401
     from elastic_daemon.head.supervisor import process as supervisor  # noqa: F401
     from elastic_daemon.node.zygote import process as zygote  # noqa: F401
     from elastic_daemon.node.zygote.imports import import_engine

@@ -21,6 +21,7 @@ from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S, PROBE_PATHS, SAFE_METHO
 from elastic_daemon.api.routes.request_bodies import MAX_BODY_BYTES
 from elastic_daemon.controller.health_report import HEALTHY_STATUSES
 from elastic_daemon.controller.membership import Status
+from elastic_daemon.telemetry.exposition import select_samples
 from elastic_daemon.telemetry.metrics import METRICS_CONTENT_TYPE
 from elastic_daemon.wire.frontend_messages import Membership
 
@@ -166,6 +167,8 @@ class ControlProxy:
         try:
             if scope["path"] == "/metrics":
                 text = await self._render_metrics() + (await response.aread()).decode()
+                if names := Request(scope).query_params.getlist("name[]"):
+                    text = select_samples(text, frozenset(names))
                 await Response(text, response.status_code, media_type=METRICS_CONTENT_TYPE)(scope, receive, send)
             else:
                 await _relay_response(response, receive, send)

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 ADMIN_KEY = "secret-admin"
 MAX_BYTES = 200_000
 MAX_REQUESTS = 24
-SCREENSHOT_HEIGHT = 1260
+SCREENSHOT_HEIGHT = 1350
 SLOW_POLL_MS = 4500
 
 USABLE = "return performance.getEntriesByName('usable')[0]?.startTime ?? 0"
@@ -87,7 +87,6 @@ def test_dashboard_shows_a_recovery_and_runs_operations(chromium: Browser, tmp_p
         _check_operations(chromium, cluster)
         _check_keyboard_use(chromium)
         assert ADMIN_KEY not in cluster.log
-        assert "/metrics" not in chromium.run(PATHS), "the page needs too little of it to fetch it"
         stored = chromium.run("return [localStorage.length, sessionStorage.length, document.cookie, location.href]")
         assert stored == [0, 0, "", f"{cluster.url}/dashboard"], "the key is kept in memory only"
         refusals = ("status of 400 (Bad Request)", "status of 401 (Unauthorized)")

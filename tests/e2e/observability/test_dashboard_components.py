@@ -155,7 +155,7 @@ def test_dense_tiles_show_the_gpu_and_fit_a_phone(chromium: Browser, cluster: Cl
         """,
         {**health, "ranks": rows},
     )
-    assert [tile[1:3] for tile in tiles] == [[f"GPU-…{row['gpu'][-4:]}", row["gpu"]] for row in rows]
+    assert [tile[1:3] for tile in tiles] == [[row["gpu"][:12], row["gpu"]] for row in rows]
     assert {(tile[0], tile[3]) for tile in tiles} == {("tiles dense", "")}
     assert min(tile[4] for tile in tiles) > 39.9
     chromium.wait(lambda: chromium.width() == 360, "no horizontal overflow")

@@ -12,7 +12,7 @@ import uvicorn
 from elastic_daemon.api.auth import AuthRules
 from elastic_daemon.api.ssl_refresh import reload_certificate
 from elastic_daemon.cli.client import DaemonEndpoint, make_client_ssl_context
-from elastic_daemon.cli.commands.status import follow_events
+from elastic_daemon.cli.commands.events import follow_events
 from elastic_daemon.cli.drill.load import run_streams
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources

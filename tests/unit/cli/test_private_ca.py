@@ -10,7 +10,7 @@ import pytest
 
 from elastic_daemon.api.auth import AuthRules
 from elastic_daemon.cli.client import DaemonEndpoint, make_client_ssl_context
-from elastic_daemon.cli.commands.status import follow_events
+from elastic_daemon.cli.commands.events import follow_events
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources

@@ -21,8 +21,9 @@ from elastic_daemon import __version__
 from elastic_daemon.cli import client
 from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.cli.client import DaemonEndpoint
-from elastic_daemon.cli.commands import status as status_command
-from elastic_daemon.cli.commands.status import follow_events, format_event, render_status
+from elastic_daemon.cli.commands import events as events_command
+from elastic_daemon.cli.commands.events import follow_events, format_event
+from elastic_daemon.cli.commands.status import _render_summary, render_status
 from elastic_daemon.cli.console import format_duration, format_recovery
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import RankHealth
@@ -88,7 +89,7 @@ def test_status_shows_the_oldest_integrity_check() -> None:
 def test_status_reports_too_few_ranks():
     size = {"active": 0, "target": 4}
     body = {"data_parallel_size": size, "expert_safety": None, "survivable_losses": -1, "in_flight": 0}
-    assert "ranks 0/4 active · expert safety - · too few to serve" in status_command._render_summary(body).plain
+    assert "ranks 0/4 active · expert safety - · too few to serve" in _render_summary(body).plain
 
 
 def test_status_as_json_is_the_body_of_health(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -177,7 +178,7 @@ def test_format_event(value: object, expected: str) -> None:
 def test_follow_resumes_without_duplicates(
     socket_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(status_command, "RECONNECT_DELAY_S", 0.01)
+    monkeypatch.setattr(events_command, "RECONNECT_DELAY_S", 0.01)
     plane = Plane()
     events = follow_events(DaemonEndpoint(socket_dir))
     with serving(plane, socket_dir) as server:
@@ -203,7 +204,7 @@ def test_follow_resumes_without_duplicates(
 
 
 def test_follow_starts_over_after_a_restart(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(status_command, "RECONNECT_DELAY_S", 0.01)
+    monkeypatch.setattr(events_command, "RECONNECT_DELAY_S", 0.01)
     events = follow_events(DaemonEndpoint(socket_dir))
     first = Plane()
     for name in ("a", "b", "c"):
@@ -217,8 +218,8 @@ def test_follow_starts_over_after_a_restart(socket_dir: Path, monkeypatch: pytes
 
 
 def test_follow_times_out(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(status_command, "RECONNECT_DELAY_S", 0.01)
-    monkeypatch.setattr(status_command, "RECONNECT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(events_command, "RECONNECT_DELAY_S", 0.01)
+    monkeypatch.setattr(events_command, "RECONNECT_TIMEOUT_S", 0.3)
     plane = Plane()
     plane.events.record("last", {})
     events = follow_events(DaemonEndpoint(socket_dir))
@@ -344,7 +345,7 @@ def test_every_command_has_help_with_examples(command: str, capsys: pytest.Captu
     ("command", "function"),
     [
         ("status", "commands.status.run_status"),
-        ("events", "commands.status.run_events"),
+        ("events", "commands.events.run_events"),
         ("drill", "drill.command.run_drill_command"),
     ],
 )

@@ -3,6 +3,11 @@
 const WINDOW_MS = 30000;
 const SAMPLE = /^vllm:(\w+)\{.*\} (\S+)$/gm;
 
+const NAMES = ["generation_tokens_total", "prompt_tokens_total", "time_to_first_token_seconds_sum", "time_to_first_token_seconds_count", "kv_cache_usage_perc", "num_requests_waiting"];
+
+// All metrics of a large group take megabytes.
+export const LOAD_PATH = `metrics?${new URLSearchParams(NAMES.map((name) => ["name[]", `vllm:${name}`]))}`;
+
 let samples = [];
 
 function parse(text) {

@@ -5,7 +5,7 @@ import { SILENCE_LIMIT_S, STATUS_STYLES, advise } from "./advice.js";
 import { ago, byId, clock, el, keyed, list, setIcon, setText } from "./dom.js";
 import { showFigures } from "./figures.js";
 import { HeatMap } from "./heatmap.js";
-import { measureLoad } from "./load.js";
+import { LOAD_PATH, measureLoad } from "./load.js";
 import { confirmRankAction, confirmScale } from "./operations.js";
 import { get, getText, hasKey, setKey, streamEvents } from "./source.js";
 import { showTiles } from "./tiles.js";
@@ -14,7 +14,7 @@ import { drawStrip, showRecoveries } from "./timeline.js";
 const POLL_MS = 1000;
 const IDLE_POLL_MS = 5000;
 const GROUP_POLL_MS = 10000;
-const LOAD_POLL_MS = 4000;
+const LOAD_POLL_MS = 900;
 const DEBOUNCE_MS = 60;
 const RECONNECT_MS = 2000;
 const MAX_EVENTS = 60;
@@ -108,7 +108,7 @@ async function refreshTotals() {
 async function refreshLoad() {
   if (state.needsKey || Date.now() < nextLoadPollAt) return;
   nextLoadPollAt = Date.now() + LOAD_POLL_MS;
-  state.load = await getText("metrics").then(measureLoad, () => null);
+  state.load = await getText(LOAD_PATH).then(measureLoad, () => null);
 }
 
 const lastEventId = () => state.events.at(-1)?.id ?? 0;
@@ -146,7 +146,7 @@ async function refresh() {
   render();
   if (state.placement && !performance.getEntriesByName("usable").length) performance.mark("usable");
   // In any status but "ok", `doing` has a countdown that would look stuck with slow polling.
-  const isIdle = state.streaming && !state.pendingSince && state.health?.status === "ok";
+  const isIdle = state.streaming && !state.pendingSince && state.health?.status === "ok" && state.load?.outputRate !== null;
   if (refreshAgain) scheduleRefresh(DEBOUNCE_MS);
   else if (!document.hidden) scheduleRefresh(isIdle ? IDLE_POLL_MS : POLL_MS);
 }

@@ -15,7 +15,8 @@ import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.cli.commands.status import format_event, render_status
+from elastic_daemon.cli.commands.events import format_event
+from elastic_daemon.cli.commands.status import render_status
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.telemetry.logs import configure_logging
 from tests.unit.cli.command_line import run

@@ -1,0 +1,107 @@
+"""`elastic-daemon events`: prints the event log, and follows it across a restart."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, TypeVar
+
+import httpx
+from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, wait_exponential
+
+from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint
+from elastic_daemon.errors import DaemonUnreachable
+from watchdog.system.terminal import escape_controls
+
+RECONNECT_TIMEOUT_S = 60.0
+"""How long `events --follow` waits for an unreachable daemon."""
+
+RECONNECT_DELAY_S = 0.2
+
+T = TypeVar("T")
+
+
+def run_events(args: argparse.Namespace) -> int:
+    endpoint = DaemonEndpoint.from_arguments(args)
+    for event in follow_events(endpoint) if args.follow else endpoint.events():
+        print(json.dumps(event) if args.json else format_event(event), flush=args.follow)
+    return 0
+
+
+def format_event(event: Mapping[str, Any]) -> str:
+    """Format an event as `time event field=value ...`. Values other than single words are written as JSON."""
+    timestamp = datetime.fromtimestamp(event["time"], UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    fields = (f"{name}={_format_value(value)}" for name, value in event.items() if name not in ("id", "time", "event"))
+    return escape_controls(" ".join((timestamp, event["event"], *fields)))
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, str) and value and value.isprintable() and not any(c in " \"'=" for c in value):
+        return value
+    return json.dumps(value, ensure_ascii=False)
+
+
+def follow_events(endpoint: DaemonEndpoint) -> Iterator[dict[str, Any]]:
+    """Yield all retained and future events once each, reconnecting when the stream breaks.
+
+    Raises:
+        DaemonRefused: the daemon requires a key, or has too many readers.
+        DaemonUnreachable: the first request fails, or later ones fail for `RECONNECT_TIMEOUT_S`.
+    """
+    last: dict[str, Any] | None = None
+    endpoint.health()
+    while True:
+        for event in _stream_events(endpoint, last["id"] if last else 0):
+            last = event
+            yield event
+        time.sleep(RECONNECT_DELAY_S)
+        if last is None:
+            _retry_until_reachable(endpoint.health)
+        elif _retry_until_reachable(partial(_is_restarted, endpoint, last)):
+            last = None
+
+
+def _retry_until_reachable(request: Callable[[], T]) -> T:
+    def warn_once(state: RetryCallState) -> None:
+        if state.attempt_number == 1:
+            print("elastic-daemon: lost the connection to the daemon, retrying", file=sys.stderr)
+
+    return Retrying(
+        retry=retry_if_exception_type(DaemonUnreachable),
+        wait=wait_exponential(multiplier=0.1, max=5),
+        stop=stop_after_delay(RECONNECT_TIMEOUT_S),
+        before_sleep=warn_once,
+        reraise=True,
+    )(request)
+
+
+def _is_restarted(endpoint: DaemonEndpoint, last: Mapping[str, Any]) -> bool:
+    """Return whether the daemon has restarted since event `last`, which resets the event ids."""
+    return not any(
+        (event["id"], event["time"]) == (last["id"], last["time"]) for event in endpoint.events(last["id"] - 1)
+    )
+
+
+def _stream_events(endpoint: DaemonEndpoint, since: int) -> Iterator[dict[str, Any]]:
+    """Yield the events after `since` until the connection ends.
+
+    Raises DaemonRefused for an error response, except for a 5xx while reconnecting (`since` > 0), which is retried.
+    """
+    headers = {"Accept": "text/event-stream", "Last-Event-ID": str(since)}
+    with (
+        contextlib.suppress(httpx.TransportError),
+        endpoint.client(httpx.Timeout(REQUEST_TIMEOUT_S, read=None)) as client,
+        client.stream("GET", f"{endpoint.base_url}/events", headers=headers) as response,
+    ):
+        if response.is_client_error or (response.is_error and since == 0):
+            response.read()
+            raise endpoint.refused_error("/events", response)
+        for line in response.iter_lines():
+            if line.startswith("data:"):
+                yield json.loads(line.removeprefix("data:"))
