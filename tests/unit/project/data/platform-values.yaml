@@ -25,7 +25,8 @@ worker:
   podSpec:
     schedulerName: volcano
     hostNetwork: true
-    topologySpreadConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: ScheduleAnyway}]
+    topologySpreadConstraints:
+      - {maxSkew: 1, topologyKey: zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {team: ml}}}
     initContainers: [{name: fetch, image: fetch, volumeMounts: [{name: models, mountPath: /models}]}]
     containers: [{name: logs, image: logs}]
   container:
