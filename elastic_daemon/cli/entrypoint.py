@@ -34,7 +34,6 @@ GC_THRESHOLD = 100_000
 """Allocations. A client command makes fewer, nearly all of them by imports."""
 
 UNUSED_HTTP_MODULES = ("httpx._main", "httpcore._sync.http2", "httpcore._async.http2")
-"""The command line of httpx, and HTTP/2. Both are optional, and take a quarter of the time of `status` to import."""
 
 
 def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) -> None:
@@ -65,9 +64,12 @@ def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) 
 
 
 def _run_client_command(argv: list[str]) -> int:
+    from elastic_daemon import patches
+
     gc.set_threshold(GC_THRESHOLD)
-    for name in UNUSED_HTTP_MODULES:
-        sys.modules.setdefault(name, None)  # type: ignore[arg-type]  # its import now raises ImportError
+    if patches.claim("process.lean_httpx"):
+        for name in UNUSED_HTTP_MODULES:
+            sys.modules.setdefault(name, None)  # type: ignore[arg-type]  # its import now raises ImportError
     args = make_client_parser().parse_args(argv)
     if args.command == "status":
         from elastic_daemon.cli.commands.status import run_status

@@ -510,6 +510,11 @@ _PATCHES = (
           "if pip selected builds that do not fit torch. Such a package counts as absent.",
           after=("process.no_ray",),
           test="unit/node/zygote/test_broken_packages.py", remove_when="both libraries tolerate a failing import"),
+    Patch("process.lean_httpx", "sys:modules",
+          "httpx imports its own command line and HTTP/2 wherever their packages are installed. That takes a quarter "
+          "of the time of `elastic-daemon status`, so the client commands hide both.",
+          after=("process.no_ray", "process.hide_broken_packages"),
+          test="unit/cli/test_client_imports.py", remove_when="httpx imports them only when they are used"),
     Patch("process.report_compilation",
           ("triton.runtime.jit:JITFunction._do_compile",
            "cutlass.base_dsl.compiler:CompileCallable._compile",

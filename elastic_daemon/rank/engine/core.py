@@ -217,7 +217,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._start_seconds[name], self._phase_started_at = round(now - self._phase_started_at, 3), now
 
     def preprocess_add_request(self, request: EngineCoreRequest) -> tuple[Request, int]:
-        self._intake.admit(len(request.prompt_token_ids or ()))
+        self._intake.admit(0 if request.prompt_token_ids is None else len(request.prompt_token_ids))  # may be an array
         admitted, wave = super().preprocess_add_request(request)
         restore_output_tokens(admitted)
         return admitted, wave

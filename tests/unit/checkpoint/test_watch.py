@@ -51,9 +51,11 @@ async def test_changed_mtime_is_logged_once_with_its_fix(model):
     monitor = Monitor(make_model_info(model))
     for name in SHARDS:
         os.utime(model / name, (1, 1))
-    with capture_logs() as dates:
+    with capture_logs() as logs:
         assert "4 more" in await monitor.find_error()
         assert await monitor.find_error()
+    first, *dates = logs
+    assert first["event"] == "checkpoint_unusable"
     assert [entry["file"] for entry in dates] == SHARDS
     await asyncio.to_thread(subprocess.check_call, ["sh", "-ec", "\n".join(entry["if_same_bytes"] for entry in dates)])
     assert not await monitor.find_error()

@@ -15,7 +15,7 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from elastic_daemon.api import edge, route_policy
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.frontend import dry_run, openai_app
+from elastic_daemon.frontend import dry_run, http_server, openai_app
 from elastic_daemon.settings.reference import MASK, SECRET_ENGINE_FLAGS, mask_flags
 from elastic_daemon.settings.vllm_flags import (
     DAEMON_FLAGS,
@@ -113,7 +113,9 @@ FLAG_READERS = (
 def test_supported_flags_are_read_by_code_that_runs() -> None:
     root = Path(vllm.__file__).parent
     files = [path for pattern in FLAG_READERS for path in root.glob(pattern)]
-    ours = [Path(str(module.__file__)) for module in (dry_run, edge, openai_app, route_policy, server_flags)]
+    ours = [
+        Path(str(module.__file__)) for module in (dry_run, edge, http_server, openai_app, route_policy, server_flags)
+    ]
     source = "".join(path.read_text(encoding="utf-8") for path in (*files, *ours))
     source = source.partition("class BaseFrontendArgs")[0] + source.partition("def resolve_default_chat")[2]
     supported = SUPPORTED_SERVER_FLAGS - LATER_FLAGS
