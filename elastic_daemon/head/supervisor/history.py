@@ -38,7 +38,7 @@ STORAGE_TIMEOUT_S: Final = 3.0
 
 @dataclass(frozen=True)
 class Run:
-    """A daemon's last known state. It `has_crashed` unless it has been asked to stop, or has never served."""
+    """A daemon's last known state. It `has_crashed` unless it has been asked to stop."""
 
     has_crashed: bool
     in_flight: int
@@ -113,9 +113,11 @@ class HistoryWriter:
     async def _save(self) -> None:
         plane = self._plane
         values = plane.metrics.save()  # also while the disk hangs
+        if not self._has_served():  # a first start that fails leaves nothing behind, and is no crash
+            return
         async with self._lock:
             view, event_id = plane.health(), plane.events.newest_id
-            run = Run(self._has_served() and not self._is_stopped, view.in_flight, values)
+            run = Run(not self._is_stopped, view.in_flight, values)
             files: dict[str, Mapping[str, Any]] = {}
             if event_id != self._saved_event_id:
                 files = {

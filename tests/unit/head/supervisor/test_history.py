@@ -51,9 +51,10 @@ async def test_next_daemon_continues_after_a_crash(settings, tmp_path):
     assert (metrics.totals(), events.since(0)) == (plane.metrics.totals(), plane.events.since(0))
 
 
-@pytest.mark.parametrize(("has_served", "on_request"), [(True, True), (False, False)])
-async def test_stop_and_failed_first_start_are_no_crash(settings, tmp_path, has_served, on_request):
-    await run_daemon(settings, tmp_path, has_served=has_served, on_request=on_request)
+async def test_stop_and_failed_first_start_are_no_crash(settings, tmp_path):
+    await run_daemon(settings, tmp_path, has_served=True, on_request=True)
+    await restore(settings)
+    await run_daemon(settings, tmp_path, has_served=False, on_request=False)
     run, metrics, events = await restore(settings)
     assert (run, metrics.totals()["requests"]["lost"], events.since(0)) == (None, 0, [])
     assert "rank_excluded" in (previous_history_dir(history_dir(settings)) / "events.json").read_text()
