@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds or refreshes .venv, the project's virtual environment.
 #
-#   scripts/setup.sh                     what `make setup` runs
-#   PYTHON=python3.12 scripts/setup.sh   with another Python (3.11 to 3.13)
+#   scripts/setup.sh                              what `make setup` runs
+#   PYTHON=/opt/bin/python3.14 scripts/setup.sh   with another interpreter of the version in .python-version
 #
 # A run with nothing to do returns immediately. An interrupted run is repaired by the next one.
 # Exit status: 0 ready, 1 a step failed, 2 a prerequisite is missing (one line for each).
@@ -11,6 +11,7 @@ set -euo pipefail
 ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)"
 cd "$ROOT"
 
+PY_SERIES="$(<.python-version)"
 TORCH_VERSION=2.13.0
 # Used only if pip's configured indexes lack the CPU build of torch.
 TORCH_INDEX_URL="${TORCH_INDEX_URL:-https://download.pytorch.org/whl/cpu}"
@@ -21,13 +22,13 @@ STAMP="$VENV/.setup-stamp"
 LOG="$ROOT/.setup.log"
 LOCK="$ROOT/.setup.lock"
 REQUIREMENTS=(requirements/cpu.txt requirements/dev.txt)
-KEY_FILES=("${REQUIREMENTS[@]}" pyproject.toml elastic_daemon_hooks.pth scripts/setup.sh scripts/venv_tool.py
-  watchdog/simulator/library.py watchdog/simulator/native/*.[ch])
+KEY_FILES=("${REQUIREMENTS[@]}" requirements/torch-pypi.txt .python-version pyproject.toml elastic_daemon_hooks.pth
+  scripts/setup.sh scripts/venv_tool.py watchdog/simulator/library.py watchdog/simulator/native/*.[ch])
 
 MIN_MEMORY_BYTES=6000000000
-MIN_DISK_KIB=$((4 * 1024 * 1024))
+MIN_DISK_KIB=$((7 * 1024 * 1024))
 MIN_DISK_UPDATE_KIB=$((1024 * 1024))
-MIN_TMP_KIB=$((1024 * 1024))
+MIN_TMP_KIB=$((2 * 1024 * 1024))
 MIN_GLIBC=2.31
 
 info() { printf '[setup] %s\n' "$*"; }
@@ -40,59 +41,31 @@ problem() {
 
 # --- Python -------------------------------------------------------------------
 
-# Print "<major>.<minor> <base interpreter>" for a usable CPython, or fail. The base interpreter is needed because a
-# virtual environment's Python, perhaps .venv's own, must not become the parent of the new one.
-describe_python() {
+# Print the base interpreter of a usable CPython, or fail. A virtual environment's Python, perhaps .venv's own, must not
+# become the parent of the new one.
+base_python() {
   "$1" -I -c '
 import sys
-ok = (3, 11) <= sys.version_info[:2] <= (3, 13) and sys.maxsize > 2**32
-ok = ok and sys.implementation.name == "cpython"
-base = getattr(sys, "_base_executable", None) or sys.executable
-print("%d.%d" % sys.version_info[:2], base)
-sys.exit(not ok)' 2>/dev/null
+ok = "%d.%d" % sys.version_info[:2] == sys.argv[1] and sys.maxsize > 2**32 and sys.implementation.name == "cpython"
+print(sys._base_executable) if ok else sys.exit(1)' "$PY_SERIES" 2>/dev/null
 }
 
-has_venv() { "$1" -I -c 'import ensurepip, venv' 2>/dev/null; }
-
 PY=""
-PY_SERIES=""
 find_python() {
-  local candidate described lacking_venv=""
-  if [[ -n "${PYTHON:-}" ]]; then
-    if ! command -v "$PYTHON" >/dev/null 2>&1; then
-      problem "PYTHON=$PYTHON is not a command: name an installed Python 3.11, 3.12 or 3.13"
-      return
-    fi
-    if ! described="$(describe_python "$PYTHON")"; then
-      problem "PYTHON=$PYTHON is not a working 64-bit CPython 3.11, 3.12 or 3.13${described:+ (it is ${described%% *})}: name another one"
-      return
-    fi
-    if [[ "${described#* }" == "$VENV"/* ]]; then
-      problem "PYTHON=$PYTHON is inside the damaged environment $VENV: choose a Python outside it"
-      return
-    fi
-    if ! has_venv "${described#* }"; then
-      problem "PYTHON=$PYTHON has no venv or ensurepip module: install it (Debian and Ubuntu: apt-get install python${described%% *}-venv)"
-      return
-    fi
-    PY_SERIES="${described%% *}" PY="${described#* }"
-    return
-  fi
-  # Prefer the existing environment's Python, so that `make test` does not undo `make setup PYTHON=python3.12`.
-  for candidate in "$VPY" python3.11 python3.12 python3.13 python3 python; do
-    described="$(describe_python "$candidate")" || continue
-    # Without its pyvenv.cfg the environment's python is its own base.
-    [[ "${described#* }" != "$VENV"/* ]] || continue
-    if has_venv "${described#* }"; then
-      PY_SERIES="${described%% *}" PY="${described#* }"
-      return
-    fi
-    lacking_venv="${lacking_venv:-${described%% *}}"
+  local candidate base candidates=("$VPY" "python$PY_SERIES" python3 python)
+  if [[ -n "${PYTHON:-}" ]]; then candidates=("$PYTHON"); fi
+  for candidate in "${candidates[@]}"; do
+    # Without its pyvenv.cfg, the environment's python is its own base.
+    base="$(base_python "$candidate")" && [[ "$base" != "$VENV"/* ]] || continue
+    PY="$base"
+    if "$PY" -I -c 'import ensurepip, venv' 2>/dev/null; then return; fi
   done
-  if [[ -n "$lacking_venv" ]]; then
-    problem "Python $lacking_venv has no venv or ensurepip module: install it (Debian and Ubuntu: apt-get install python$lacking_venv-venv)"
+  if [[ -n "$PY" ]]; then
+    problem "$PY has no venv or ensurepip module: install it (Debian and Ubuntu: apt-get install python$PY_SERIES-venv)"
+  elif [[ -n "${PYTHON:-}" ]]; then
+    problem "PYTHON=$PYTHON is not a working 64-bit CPython $PY_SERIES outside $VENV: name another one"
   else
-    problem "no 64-bit CPython 3.11, 3.12 or 3.13 found: install one (Debian and Ubuntu: apt-get install python3 python3-venv), or name one with PYTHON=/path/to/python"
+    problem "no 64-bit CPython $PY_SERIES found: install one (for example with \`uv python install\`), or name one with PYTHON=/path/to/python"
   fi
 }
 
@@ -121,11 +94,7 @@ stamp_value() {
 up_to_date() {
   [[ -f "$STAMP" && -f "$VENV/pyvenv.cfg" && -x "$VPY" && -x "$VENV/bin/elastic-daemon" &&
     -d "$VENV/lib/elastic-watchdog" ]] || return 1
-  if [[ -n "${PYTHON:-}" ]]; then
-    local wanted have
-    wanted="$(describe_python "$PYTHON")" && have="$(describe_python "$VPY")" || return 1
-    [[ "${wanted%% *}" == "${have%% *}" ]] || return 1
-  fi
+  [[ -z "${PYTHON:-}" ]] || base_python "$PYTHON" >/dev/null || return 1
   local value
   value="$(stamp_value 2>/dev/null)" && [[ "$value" == "$(<"$STAMP")" ]]
 }
@@ -263,27 +232,26 @@ pip_install() {
   "$VPY" -I -m pip "${PIP_INSTALL[@]}" "$@"
 }
 
-install_torch() {
-  local wanted="torch==$TORCH_VERSION+cpu"
-  if pip_install "$wanted"; then return; fi
-  printf '%s\n' "-- pip's indexes lack $wanted; trying $TORCH_INDEX_URL"
-  if pip_install --index-url "$TORCH_INDEX_URL" "$wanted"; then return; fi
-  printf '%s\n' \
-    "-- $wanted for Python $PY_SERIES was found neither on pip's indexes nor at $TORCH_INDEX_URL." \
-    "-- Check the network, set TORCH_INDEX_URL to a mirror, or choose another Python with PYTHON=python3.11."
-  return 1
-}
-
 # pip unpacks packages serially, so several pip processes share the list. A final serial run installs whatever they
 # missed, and puts its error at the end of the log.
-install_requirements() {
+install_pinned() {
   local args=() file
   require_own_environment || return 1
-  for file in "${REQUIREMENTS[@]}"; do args+=(-r "$file"); done
-  sed 's/ *#.*//; /^$/d' "${REQUIREMENTS[@]}" |
-    xargs -d '\n' -n 16 -P "$(nproc)" "$VPY" -I -m pip "${PIP_INSTALL[@]}" --only-binary :all: ||
+  for file in "$@"; do args+=(-r "$file"); done
+  sed 's/ *#.*//; /^$/d' "$@" |
+    xargs -d '\n' -n 8 -P "$(nproc)" "$VPY" -I -m pip "${PIP_INSTALL[@]}" --only-binary :all: ||
     printf '%s\n' "-- retrying serially"
   pip_install --only-binary :all: "${args[@]}"
+}
+
+# The CPU build is 3 GB smaller than PyPI's, but many networks reach only a mirror of PyPI.
+install_torch() {
+  local wanted="torch==$TORCH_VERSION"
+  if pip_install "$wanted+cpu"; then return; fi
+  printf '%s\n' "-- pip's indexes lack $wanted+cpu; trying $TORCH_INDEX_URL"
+  if pip_install --retries 1 --index-url "$TORCH_INDEX_URL" "$wanted+cpu"; then return; fi
+  printf '%s\n' "-- $TORCH_INDEX_URL failed too; installing PyPI's build"
+  pip_install "$wanted" && install_pinned requirements/torch-pypi.txt
 }
 
 # An editable install omits package data, and with it the .pth file.
@@ -302,7 +270,7 @@ byte_compile() { "$VPY" -I scripts/venv_tool.py compile; }
 verify() {
   "$VPY" -I scripts/venv_tool.py verify "${REQUIREMENTS[@]}" && "$VPY" -I -c "
 import torch
-assert torch.__version__ == '$TORCH_VERSION+cpu', torch.__version__
+assert torch.__version__.partition('+')[0] == '$TORCH_VERSION', torch.__version__
 from vllm.platforms import current_platform
 assert current_platform.is_cpu(), current_platform
 current_platform.import_kernels()
@@ -348,8 +316,8 @@ if [[ -e "$VENV" ]]; then
 else
   step "creating the environment, Python $PY_SERIES" make_venv
 fi
-step "installing torch $TORCH_VERSION+cpu" install_torch
-step "installing vLLM and the other pinned packages" install_requirements
+step "installing torch $TORCH_VERSION" install_torch
+step "installing vLLM and the other pinned packages" install_pinned "${REQUIREMENTS[@]}"
 step "installing this project" install_project
 step "building the simulated NVIDIA driver" build_simulator
 step "byte-compiling the packages" byte_compile
