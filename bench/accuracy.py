@@ -5,8 +5,6 @@ texts in float32 on one rank, and its logprobs are the reference. Stock vLLM in 
 texts, and so does the daemon: after startup, after a rank is killed, and after that rank has rejoined.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

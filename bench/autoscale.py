@@ -4,8 +4,6 @@ A daemon with two ranks of four batch slots idles, and then all clients start at
 ranks, it is scaled back by hand for the next step. Every stream is compared with a reference.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -4,8 +4,6 @@ Clients repeat a fixed set of greedy chat requests. Every stream must complete. 
 must also equal those of a run without faults; otherwise rounding may change them, and the report only counts that.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

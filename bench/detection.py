@@ -4,8 +4,6 @@ Each daemon has six CPU ranks, a real watchdog and simulated GPUs, and serves st
 another fails. The report gives the percentiles of each time and its target.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import signal

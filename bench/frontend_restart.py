@@ -5,8 +5,6 @@ which must wait and succeed at the first attempt. The ranks must keep their proc
 because the restart backoff doubles with each crash within a minute.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

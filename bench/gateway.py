@@ -4,8 +4,6 @@ Two daemons with two CPU ranks each serve streams that must equal those of a run
 cost, requests alternate between the direct path and the gateway.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

@@ -4,8 +4,6 @@ Each step is another benchmark or test suite, whose results and log go to --out.
 the same command resumes an interrupted run. Delete a step's JSON file to repeat it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

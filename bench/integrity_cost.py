@@ -7,8 +7,6 @@ target applies to two direct measurements: the share of a busy rank's time that 
 the time added to each step, as a share of the daemon's step. On a GPU, the latter covers only the host.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -5,8 +5,6 @@ is compared with the first prefill: the time until all prompts had their first t
 the clients whose requests stayed, which the prefill budget bounds while the moved ones are recomputed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

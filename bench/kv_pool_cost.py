@@ -5,8 +5,6 @@ see the same noise. The cost is the CPU time of the rank processes per token, wh
 they do throughput. Ratios are geometric means over the rounds, with their 95% confidence intervals.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Mapping, Sequence

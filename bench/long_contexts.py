@@ -5,8 +5,6 @@ therefore costs the same at any context length, and a replayed request is almost
 isolates the CPU work per context token, which a GPU does not speed up.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

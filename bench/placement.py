@@ -4,8 +4,6 @@ The best of several trials counts, which limits the effect of other processes. B
 multiple of the time that vLLM's policy takes to balance the same slots. See docs/performance.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 import timeit

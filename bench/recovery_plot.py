@@ -3,8 +3,6 @@
 The daemon serves the bundled model on four CPU ranks. The plot is written only if no stream was lost or changed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

@@ -3,8 +3,6 @@
 Each rank is killed once, because a second loss within a minute is followed by a backoff.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -4,8 +4,6 @@ On a daemon: the hit rate of conversations when they are routed and when clients
 that share only a system prompt. Without a daemon: the front end's time per request with many ranks.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -5,8 +5,6 @@ errors, application Xids, half-second rank stalls and CPU contention. The run fa
 action, on any lost or changed stream, and on noise that the watchdog did not record.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

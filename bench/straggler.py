@@ -5,8 +5,6 @@ ranks would yield their cores to the slow one and hide it. A thread slows down o
 continuing it a hundred times a second.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

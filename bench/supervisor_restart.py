@@ -4,8 +4,6 @@ A daemon with four CPU ranks serves streams while its supervisor gets SIGKILL ag
 token for token with a run without faults, and the ranks must keep their processes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -5,8 +5,6 @@ One process alternates between reading the raw bytes of the experts that it must
 the smaller group. The best pass of each counts. The target for a recovery is 70 % of the raw read speed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -4,8 +4,6 @@ Two daemons with two CPU ranks each are measured in turn. Halfway through the st
 different one in each trial. Its rank is restored after the streams finish. They are compared with a run without faults.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

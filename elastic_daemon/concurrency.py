@@ -1,13 +1,11 @@
 """Helpers for background tasks, and for threads that must not delay process exit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -15,7 +13,6 @@ from watchdog.system.exit import DAEMON_THREAD_NAME
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 CoroutineFactory = Callable[[], Coroutine[Any, Any, None]]
 
 THREAD_RETRY_INTERVAL_S = 0.2
@@ -68,7 +65,7 @@ class BackgroundTasks:
             self._on_error(message)
 
 
-async def run_in_daemon_thread(fn: Callable[[], T]) -> T:
+async def run_in_daemon_thread[T](fn: Callable[[], T]) -> T:
     """Run `fn` like `asyncio.to_thread`, in a thread that `exit_process` abandons.
 
     If no thread can be started, retry until one can.

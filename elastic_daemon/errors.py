@@ -1,7 +1,5 @@
 """The daemon's exception types and their exit statuses."""
 
-from __future__ import annotations
-
 import errno
 import os
 import traceback

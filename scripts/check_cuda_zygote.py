@@ -7,8 +7,6 @@ must leave CUDA usable for its forks. A fork then imports every module, resolves
 and installs the patches of a GPU worker. Exits with status 1 if any of this fails.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import os

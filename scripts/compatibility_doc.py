@@ -1,7 +1,5 @@
 """Generate docs/compatibility.md, with the commands in tests/contract/models/published_commands.py."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generate docs/configuration.md from the daemon's settings and its table of vLLM environment variables."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

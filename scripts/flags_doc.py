@@ -1,7 +1,5 @@
 """Generate docs/flags.md from the daemon's tables of vLLM flags, and from the flags that tests use."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import sys

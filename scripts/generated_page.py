@@ -1,7 +1,5 @@
 """Helpers for the scripts that generate pages in `docs/`."""
 
-from __future__ import annotations
-
 import argparse
 import textwrap
 from collections.abc import Iterable, Sequence

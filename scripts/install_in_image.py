@@ -4,8 +4,6 @@ python3 install_in_image.py install SOURCE VERSION    as root
 python3 install_in_image.py check                     as the image's user
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

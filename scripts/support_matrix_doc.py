@@ -1,7 +1,5 @@
 """Generate docs/support-matrix.md from scripts/support_matrix.toml."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from collections.abc import Iterator, Sequence

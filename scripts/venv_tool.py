@@ -5,8 +5,6 @@ compile  byte-compile the installed packages and the project on all cores
 verify   compare the installed versions with pinned requirement files
 """
 
-from __future__ import annotations
-
 import compileall
 import csv
 import re

@@ -1,7 +1,5 @@
 """Resolve names in vLLM's source without importing it, so that the version need not be installed."""
 
-from __future__ import annotations
-
 import ast
 import functools
 from collections.abc import Iterable, Iterator

@@ -6,8 +6,6 @@ DIRECTORY contains `vllm/`, like an unpacked wheel. Prints each missing or chang
 there is one.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -10,8 +10,6 @@ Every example is one line of text, ``<prompt> =`` followed by the answer::
 The answer is always a function of the prompt (:func:`solve`), so any output of a server can be checked exactly.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 import re

@@ -1,7 +1,5 @@
 """Measure the held-out accuracy of a model directory by greedy generation with transformers."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from dataclasses import dataclass

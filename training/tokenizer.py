@@ -1,7 +1,5 @@
 """The bundled model's tokenizer, with one token per character."""
 
-from __future__ import annotations
-
 import string
 from typing import Final
 

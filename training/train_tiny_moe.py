@@ -5,8 +5,6 @@ or a few long counting sequences. The long ones start later in training, because
 per token.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

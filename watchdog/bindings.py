@@ -1,7 +1,5 @@
 """The daemon's assignment of ranks to GPUs (`GET /watchdog/bindings`). docs/watchdog.md describes the JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

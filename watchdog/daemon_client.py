@@ -4,8 +4,6 @@ An HTTP library would double the watchdog's memory use (docs/performance.md) for
 Requests use HTTP/1.0, so a response simply ends when the connection closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The plugin stops offering a GPU at the first Xid that it does not skip, until it is restarted.
 """
 
-from __future__ import annotations
-
 import textwrap
 
 from watchdog.policy.signals import SignalClass, SignalRule, SignalTable

@@ -1,7 +1,5 @@
 """Lookup of a GPU by its UUID or a unique prefix of it, in upper or lower case."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 MIN_PREFIX_LEN = len("GPU-1")

@@ -9,8 +9,6 @@ dropped and counted; the count is logged in their place once writing succeeds ag
 Lines are assembled per sender (SO_PASSCRED), so the output of different processes never mixes within a line.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

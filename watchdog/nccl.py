@@ -7,8 +7,6 @@ hide healthy processes, while a process that hangs only in its main thread still
 every rank, so RAS is queried only while a hang is suspected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -5,8 +5,6 @@ state. NVML reports are evaluated as they arrive, so an Xid waits for no loop. I
 because a partly working watchdog would look healthy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

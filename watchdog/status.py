@@ -4,8 +4,6 @@ The monitor loop rewrites the file twice a second, so its modification time is a
 older than `STATUS_STALE_S` means that the watchdog is dead or hung. A graceful shutdown removes the file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

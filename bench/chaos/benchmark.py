@@ -6,8 +6,6 @@ reason. Meanwhile the KV pool's segments are damaged and deleted, and none may b
 damaged, so any alarm of the integrity checks fails the run. A failure prints the seed that repeats the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """The faults that `bench.chaos --destructive` adds, after which requests may fail. A gateway hides some of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The faults of `bench.chaos`. The seed determines their order and their victims."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

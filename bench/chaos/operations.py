@@ -3,8 +3,6 @@
 The daemon may reject or roll back an operation, but must respond to each one, and never with an internal error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Damages the KV pool during `bench.chaos`. A damaged block must be a miss, so no response may change."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

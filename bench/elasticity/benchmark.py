@@ -6,8 +6,6 @@ resources of the daemon's processes with those at the start. --wear also measure
 changes, alternating with an unchanged control daemon, whose idle processes slightly lengthen all pauses.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

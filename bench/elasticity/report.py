@@ -1,7 +1,5 @@
 """The tables and targets of `bench.elasticity`."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Both are real, but connected to fake engines without a model, and serve clients 
 They are measured at the same time, so that other load on the machine affects both equally.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64

@@ -4,8 +4,6 @@ A front end that lags behind sends several tokens of a request in one chunk, whi
 lag the same on every machine, the engine runs a fixed burst of steps and then waits until the front end is idle.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 `python -m bench.front_end.stock_server INPUT OUTPUT FLAGS` expects the engines at these two ZMQ addresses.
 """
 
-from __future__ import annotations
-
 import sys
 
 

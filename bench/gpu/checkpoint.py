@@ -4,8 +4,6 @@ It needs only torch and safetensors, so it can run while the rest of the project
 file, with 1.2 GB of expert weights in bfloat16.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

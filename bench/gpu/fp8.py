@@ -5,8 +5,6 @@ groups of 128. The bundled model's experts are 64 wide and are padded with zeros
 All other weights stay unquantized.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -5,8 +5,6 @@ copies from it: the files of a checkpoint, and files in /dev/shm, where expert c
 over NCCL, on separate GPUs if there are two. The best pass counts, so the checkpoint is read from the page cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

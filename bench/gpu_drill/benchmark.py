@@ -4,8 +4,6 @@ Parts that need the same daemon flags share one daemon. Each part writes its res
 has a result is skipped, so an interrupted drill can be resumed.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -3,8 +3,6 @@
 It prints a line once it is running, and exits after the given number of seconds or when its parent exits.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

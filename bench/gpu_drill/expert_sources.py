@@ -1,7 +1,5 @@
 """The parts `sources` and `peers`: expert load speeds from host memory, the checkpoint and peers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Runs foreign programs on a rank's GPU, to slow it down or to cause an Xid."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The table of drill parts, with their daemon flags, requirements and targets."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Stores the result of each drill part in a JSON file, and formats all of them as a table."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

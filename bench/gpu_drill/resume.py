@@ -4,8 +4,6 @@ A replay computes the keys and values of all earlier tokens in one prefill inste
 last bits of sums, and can flip a near-tie.
 """
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Sequence

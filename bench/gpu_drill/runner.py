@@ -1,7 +1,5 @@
 """Runs drill parts within a time budget, and saves each result as soon as its part finishes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The body of each drill part: its faults, measurements and targets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """A running daemon that several drill parts share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Finds the first changed token of a stream, and decides whether it was a near-tie."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field
 from typing import Any
 

@@ -4,8 +4,6 @@ It prints "ready" once it has initialized the first visible GPU, and faults when
 status is 0 if CUDA reported the error, and 1 otherwise.
 """
 
-from __future__ import annotations
-
 import sys
 
 import torch

@@ -4,8 +4,6 @@ Both servers run at once, and take turns with the same requests. The report has 
 and their ratios with 95% intervals. Commands and control routes, which stock vLLM lacks, are timed too.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """The results of `bench.interfaces`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from statistics import fmean, median
 

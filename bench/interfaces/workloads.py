@@ -1,7 +1,5 @@
 """The requests of each interface, small and large. Their text is drawn from a seed, so no run repeats another."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The cases. Each starts from a whole release under load, and raises Failure if the release misbehaves."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The test's namespace and Helm releases, through kubectl and helm. Every call names its context."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets
@@ -12,12 +10,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bench.kubernetes import load
 from bench.kubernetes.load import Request
-
-T = TypeVar("T")
 
 CHART = Path(__file__).parents[2] / "deploy/helm/elastic-daemon"
 TIMEOUT_S = 600
@@ -47,7 +43,7 @@ def run(*command: str, stdin: Any = None) -> str:
     return done.stdout
 
 
-def wait_for(what: str, get: Callable[[], T | None]) -> T:
+def wait_for[T](what: str, get: Callable[[], T | None]) -> T:
     """Return the first true result. Commands may fail meanwhile, as they do during a fault."""
     deadline, detail = time.monotonic() + TIMEOUT_S, ""
     while time.monotonic() < deadline:

@@ -4,8 +4,6 @@ It drains and powers off nodes, so the context must be named. It needs kubectl, 
 pull the CPU image. Everything is installed in a new namespace, which is deleted at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import time

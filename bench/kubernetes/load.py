@@ -5,8 +5,6 @@ timeouts. Every other request reuses an idle connection. Nothing is retried. Eac
 From SIGUSR1 until SIGUSR2, more clients send one request after another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What clients saw in each case, and the table of results. Pure functions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -61,7 +59,10 @@ def pause(requests: Sequence[Request]) -> float:
 
 
 def render_table(results: Sequence[Result]) -> str:
-    rows = [("case", "requests", "lost", "outage, s", "longest pause, s", "target", "result"), ("---",) * 7]
+    rows: list[tuple[str, ...]] = [
+        ("case", "requests", "lost", "outage, s", "longest pause, s", "target", "result"),
+        ("---",) * 7,
+    ]
     for result in results:
         requests, goal = result.requests, f"{result.max_wait_s:g} s"
         figures = (len(requests), len(lost(requests)), f"{outage(requests):.1f}", f"{pause(requests):.1f}")

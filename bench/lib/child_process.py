@@ -1,7 +1,5 @@
 """Child processes that a benchmark or test controls through a pipe."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 from collections.abc import Callable

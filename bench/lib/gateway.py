@@ -1,7 +1,5 @@
 """Runs a gateway, and reads its metrics."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

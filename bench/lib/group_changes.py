@@ -1,7 +1,5 @@
 """Computes the duration of a group change and its impact on clients from events and token arrivals."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Real steps run with and without them in random order, in one process. A loop ove
 caches, and two processes differ by more than the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import tempfile

@@ -1,7 +1,5 @@
 """What the benchmarks of the KV pool share: a model for long contexts, prompts, and the pool's metrics."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Streaming clients that repeat the same completions while a benchmark changes the deployment."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

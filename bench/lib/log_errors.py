@@ -1,7 +1,5 @@
 """Finds bugs and false alarms that a daemon survived. Clients do not notice them, so they only show in its log."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 

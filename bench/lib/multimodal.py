@@ -1,7 +1,5 @@
 """Deterministic multimodal content parts for chat messages."""
 
-from __future__ import annotations
-
 import base64
 import io
 import wave

@@ -1,7 +1,5 @@
 """Injects harmless disturbances that healthy machines have all the time. None of them may cause an exclusion."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Queries the real NVIDIA driver for GPUs, their memory use and their processes."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Finds free ports for servers that bind them later."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import socket

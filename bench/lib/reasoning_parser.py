@@ -3,8 +3,6 @@
 The output up to the first "8" counts as reasoning, unless it is a tool call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

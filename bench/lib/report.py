@@ -1,7 +1,5 @@
 """The base class of benchmark reports, with their tables, targets, JSON output and machine description."""
 
-from __future__ import annotations
-
 import operator
 import os
 import platform

@@ -1,7 +1,5 @@
 """Starts stock vLLM and the daemon with the same model and flags, for side-by-side comparisons."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Compares a daemon that has a feature with one that lacks it, in short alternating rounds that see the same noise."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import math

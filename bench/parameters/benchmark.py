@@ -5,8 +5,6 @@ The daemon has two CPU ranks. Both responses must match, and no request may hang
 feature that changes how tokens are generated. A failure prints the seed that repeats the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

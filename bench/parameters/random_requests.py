@@ -1,7 +1,5 @@
 """Generates random requests, each with a prompt and a few parameters at edge-case values."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ a run without faults. Stock vLLM (data parallel size 2, expert parallelism, the 
 process too, and is restarted immediately: once from scratch, and once in a process that has already imported vLLM.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

@@ -1,7 +1,5 @@
 """Plans which ranks `bench.recovery` kills, and when."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

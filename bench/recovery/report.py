@@ -1,7 +1,5 @@
 """Evaluates the kills of `bench.recovery`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

@@ -5,8 +5,6 @@ requests are a fixed list of cases, and with --search others that are generated 
 request that is refused is repeated at an eighth of its size, because the largest accepted one may cost the most.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

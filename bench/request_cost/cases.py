@@ -1,7 +1,5 @@
 """Requests whose cost comes from several fields together, or from what a field means, so a search would miss them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Sends one request to a daemon, and measures what it costs other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Generates requests from the API's OpenAPI document, each with one dimension as large as the body limits allow."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable, Iterator, Mapping

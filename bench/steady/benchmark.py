@@ -4,8 +4,6 @@ The servers run in turn, with clients that send completions back to back. Throug
 fixed time, starting once every client has its first token. Startup time and memory use are reported too.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -97,7 +95,7 @@ def read_vocab_size(model: str | None) -> int:
     config = Path(model or BUNDLED_MODEL) / "config.json"
     try:
         return int(json.loads(config.read_text())["vocab_size"])
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return 1000
 
 

@@ -4,8 +4,6 @@ They run in their own processes and parse a chunk with one or two byte searches,
 tens of thousands of chunks per second. Prompts are random token ids, to avoid prefix cache hits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -4,8 +4,6 @@ The front end and the supervisor use the same middleware on the public port. The
 because its directory is private.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """ASGI middleware that ends keep-alive connections, so that clients reconnect to the server that takes over."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from starlette.datastructures import MutableHeaders

@@ -3,8 +3,6 @@
 Without CORS headers, a browser hides the status and `Retry-After` of such a response from the page.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -3,8 +3,6 @@
 It gives every response on an inference route the same headers and error format, whichever layer has produced it.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import uuid

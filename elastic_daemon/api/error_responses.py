@@ -1,7 +1,5 @@
 """The daemon's own error responses. They are built in vLLM's format, and converted for routes that have another."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

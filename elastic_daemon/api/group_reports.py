@@ -1,7 +1,5 @@
 """The data behind `/recoveries` and `/placement`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """Workarounds for uvicorn and the event loop: protocol upgrades, extra writes, and closing TLS connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket
@@ -22,7 +20,7 @@ class NoUpgradeProtocol(HttpToolsProtocol):
     headers without `Upgrade`, followed by the remaining data, and it alone decides where the request ends.
     """
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         self._unset_keepalive_if_required()
         rest = memoryview(data)
         try:
@@ -32,7 +30,7 @@ class NoUpgradeProtocol(HttpToolsProtocol):
                 except httptools.HttpParserUpgrade as upgrade:
                     rest = rest[upgrade.args[0] :]
                 self._reparse_without_upgrade()
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):  # CONNECT raises the latter again
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:  # CONNECT raises the latter again
             self.logger.warning(INVALID_REQUEST_MESSAGE)
             self.send_400_response(INVALID_REQUEST_MESSAGE)
 

@@ -1,7 +1,5 @@
 """Limits on client requests: body size (413), header size (431), stalled bodies (408) and idle connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -96,7 +94,7 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
                 max(self.timeout_keep_alive, HEADER_TIMEOUT_S), self.timeout_keep_alive_handler
             )
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if self.transport.is_closing():  # a closing TLS transport still delivers data
             return
         self._message_completed = False

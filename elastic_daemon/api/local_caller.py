@@ -3,8 +3,6 @@
 A loopback address proves little: every local user has one, and so has a reverse proxy with all its clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

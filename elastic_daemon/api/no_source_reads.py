@@ -4,8 +4,6 @@ On a route's first call, FastAPI looks up the endpoint's source for use in error
 the supervisor's loop, and with it a recovery, or the front end's loop, and with it all streams.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial, update_wrapper
 from typing import Any

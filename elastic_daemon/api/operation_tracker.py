@@ -3,8 +3,6 @@
 The controller answers each request at once with a first report, which may be a rejection, and then reports each change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

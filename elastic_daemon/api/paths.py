@@ -1,7 +1,5 @@
 """The paths of the control routes, which the supervisor serves, and aliases for the defaults of load balancers."""
 
-from __future__ import annotations
-
 import re
 
 from starlette.datastructures import Headers

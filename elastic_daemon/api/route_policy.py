@@ -1,7 +1,5 @@
 """The vLLM routes that the daemon serves, and what each one needs. The supervisor uses this too, without vLLM."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

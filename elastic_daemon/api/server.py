@@ -1,7 +1,5 @@
 """The uvicorn server for processes that handle signals themselves."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator
 
@@ -12,5 +10,5 @@ class EmbeddedServer(uvicorn.Server):
     """A server that leaves the signal handlers of its process in place."""
 
     @contextlib.contextmanager
-    def capture_signals(self) -> Generator[None, None, None]:
+    def capture_signals(self) -> Generator[None]:
         yield

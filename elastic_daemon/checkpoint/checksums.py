@@ -6,8 +6,6 @@ including any flipped bit. Fills and swapped rows are found unless they cancel o
 and two changes of a row by opposite amounts, are not. All devices agree, because integer sums wrap around in any order.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 

@@ -5,8 +5,6 @@ minutes, and sampling cannot replace the mtime: fine-tuning may change a few exp
 download may leave holes.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import hashlib
 import os

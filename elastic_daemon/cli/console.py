@@ -1,7 +1,5 @@
 """Console output shared by the commands and the benchmarks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

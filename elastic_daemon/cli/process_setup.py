@@ -1,7 +1,5 @@
 """Normalizes the process state that `serve` and `agent` inherit from a shell, container or service manager."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

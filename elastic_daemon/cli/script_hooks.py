@@ -5,8 +5,6 @@
 pip.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

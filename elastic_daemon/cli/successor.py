@@ -3,8 +3,6 @@
 It is a new program, not a fork of the master process, so that it runs the code that is installed now.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from functools import partial

@@ -3,8 +3,6 @@
 Its ranks outlive the head, so that the next one can adopt them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

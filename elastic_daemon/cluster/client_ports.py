@@ -4,8 +4,6 @@ The ports refuse connections while the head node is unreachable, so that a load 
 gateway that had them keeps its connections, whose requests continue on the next head.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

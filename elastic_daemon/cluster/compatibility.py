@@ -1,7 +1,5 @@
 """Decides whether two installations can be nodes of one group, which a rolling update requires."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """Finds the head behind an agent's address, and notices when another one replaces it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The server on `--health-port`, which responds to the probes of one node. It reveals nothing that needs a key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict
 from typing import Final

@@ -3,8 +3,6 @@
 It is separate from the supervisor, so that remote ranks keep serving during a supervisor failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ They reach only the head that the agent follows, at the address where it was las
 depend on DNS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Clients wait in the listen backlog, so that the front end can accept them after 
 to a standby that will not serve, such as the restarted container of a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -7,8 +7,6 @@ Startup, recovery and scaling share one path (`recovery.py`), and at most one gr
 along the way (another loss, a timeout, a failed regroup) returns to fencing, in a new epoch, with the remaining ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import assert_never

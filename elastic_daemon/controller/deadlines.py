@@ -1,7 +1,5 @@
 """The controller's deadlines, and detection of supervisor stalls, which postpone them."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

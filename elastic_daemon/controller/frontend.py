@@ -1,7 +1,5 @@
 """Starts and restarts of the front end's process."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from elastic_daemon.controller import protocol as p

@@ -4,8 +4,6 @@ A *rank* is a logical id that survives restarts. Each process start gets a new *
 change a new *epoch*. Neither is ever reused, so messages from an old process or an old group can be discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The controller's timeouts, backoffs and deployment size."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

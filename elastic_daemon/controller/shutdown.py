@@ -1,7 +1,5 @@
 """Graceful shutdown: running requests may finish until a deadline, and the rest get an error."""
 
-from __future__ import annotations
-
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.state import TRANSITION_PHASES, ControllerState, Phase

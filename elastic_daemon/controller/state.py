@@ -1,7 +1,5 @@
 """The controller's phases, and the state that all its components share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from enum import StrEnum
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The controller's status, as shown in `/health` and published to the front end."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from elastic_daemon.controller.capacity.rank_starts import CapacityManager

@@ -1,7 +1,5 @@
 """Tracks the background responses of `/v1/responses`, which outlive their HTTP request, for a graceful shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds the front end's application before any rank loads, to validate flags that cannot be checked otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from functools import partial

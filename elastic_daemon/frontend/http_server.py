@@ -3,8 +3,6 @@
 It runs in the front-end process, or in each of several API server processes (`api_servers/`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Some of them read only the first or last series of a gauge, and would consider t
 All of them would miss the requests that have no rank.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Keeps media URLs away from internal services: only the hosts in `--allowed-media-domains` may be non-public."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Receives the connections of worker nodes' gateways from the hub, before their TLS handshake."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Builds vLLM's OpenAI application on our engine client, with an explicit list of routes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -4,8 +4,6 @@ HTTP is served in this process (`http_server.py`) or in several API servers (`ap
 requests in flight, but no ranks or weights: the supervisor holds new requests and starts a new front end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

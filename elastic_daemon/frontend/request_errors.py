@@ -1,7 +1,5 @@
 """Reports failed requests: to clients on routes where vLLM expects no failure, and to the log if the server failed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Prints vLLM's help for its server flags, on behalf of the CLI, which does not import vLLM itself."""
 
-from __future__ import annotations
-
 import contextlib
 
 from vllm.utils.argparse_utils import FlexibleArgumentParser

@@ -1,7 +1,5 @@
 """The gateway's settings."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass, field
 from typing import NamedTuple

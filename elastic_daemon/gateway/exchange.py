@@ -1,7 +1,5 @@
 """One request for an inference route, from its first upstream to the one that completes it."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math

@@ -1,7 +1,5 @@
 """The headers that cross the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

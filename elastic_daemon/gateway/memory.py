@@ -1,7 +1,5 @@
 """Limits the memory of a worker's request bodies and journals."""
 
-from __future__ import annotations
-
 from typing import Final
 
 FREE_BYTES: Final = 32 << 10

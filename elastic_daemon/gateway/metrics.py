@@ -1,7 +1,5 @@
 """The gateway's metrics, in memory that its workers share, so that any of them can answer a scrape."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Iterable, Iterator
 from enum import Enum

@@ -1,7 +1,5 @@
 """The gateway's main process: it owns the ports, and keeps its workers running."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The client's side of a request. It sends each byte of a response once, however often an upstream repeats it."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,10 +1,8 @@
 """Chooses the upstream for a request. These functions are pure, and agree across workers and gateways."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
@@ -22,9 +20,6 @@ class Candidate(Protocol):
     def has_room(self) -> bool: ...
     @property
     def in_flight(self) -> int: ...
-
-
-CandidateT = TypeVar("CandidateT", bound=Candidate)
 
 
 class _Message(msgspec.Struct):
@@ -47,12 +42,12 @@ def identify_conversation(body: bytes) -> bytes:
         for raw in request.messages or request.input:
             if (message := msgspec.json.decode(raw, type=_Message)).role == "user":
                 return bytes(message.content)[:PREFIX_BYTES]
-    except (ValueError, RecursionError):  # the daemon reports the error
+    except ValueError, RecursionError:  # the daemon reports the error
         pass
     return body[:PREFIX_BYTES]
 
 
-def choose_upstream(candidates: Sequence[CandidateT], conversation: bytes) -> CandidateT:
+def choose_upstream[CandidateT: Candidate](candidates: Sequence[CandidateT], conversation: bytes) -> CandidateT:
     """Return the conversation's upstream, or else its next one with room, or else the least busy one.
 
     This is rendezvous hashing, so an upstream that comes or goes moves only its own conversations.

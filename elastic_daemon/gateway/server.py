@@ -1,7 +1,5 @@
 """One worker's HTTP server: its own probes and metrics, the inference routes, and a plain proxy for the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math
@@ -169,7 +167,7 @@ class GatewayServer:
                     deadline.reschedule(started_at + MIN_UPLOAD_S + size / MIN_UPLOAD_BYTES_PER_S)
         except TimeoutError:
             raise _Refused(408, "the request body arrived too slowly") from None
-        except (ConnectionError, web.RequestPayloadError):
+        except ConnectionError, web.RequestPayloadError:
             raise ClientGone from None
         finally:
             self._uploads -= 1
@@ -196,7 +194,7 @@ class GatewayServer:
                     async for chunk in answer.content.iter_any():
                         await response.write(chunk)
                     return response
-            except (ClientConnectorError, ConnectionTimeoutError):
+            except ClientConnectorError, ConnectionTimeoutError:
                 continue
             except CONNECTION_ERRORS:
                 if response is None:

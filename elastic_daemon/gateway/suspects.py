@@ -4,8 +4,6 @@ A request that has lost two servers in a row is a suspect. Suspects then go on t
 new output or have survived for a while. One that loses its server while it is alone on trial is given up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from dataclasses import dataclass

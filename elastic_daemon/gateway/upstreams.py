@@ -1,7 +1,5 @@
 """Finds the daemons behind the gateway's URLs, and keeps track of which ones are ready."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ It connects to the hub, which passes the sockets to the front end. The nodes' ke
 place of a gateway key.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -4,8 +4,6 @@ Startup caches only the experts that this node's ranks already hold, which a rep
 evicted in the months before a GPU fails. So missing pages are read periodically. Nothing is locked in memory.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Reports when the checkpoint changes or disappears. Serving ranks do not read it, so only a recovery would notice."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -21,7 +19,6 @@ from elastic_daemon.checkpoint.file_identity import (
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.wire.node_messages import CheckpointStatus
 from elastic_daemon.wire.zygote_messages import ModelInfo
-from watchdog.system.threads import disable_blocking_vfork
 
 log = structlog.get_logger(__name__)
 
@@ -35,7 +32,6 @@ def wait_for_storage(directory: str | Path) -> None:
     A thread that waits for a FUSE server cannot be killed, so its process would never exit and no failover would
     start. A thread that waits for a child process can be killed.
     """
-    disable_blocking_vfork()
     devnull = subprocess.DEVNULL
     with contextlib.suppress(OSError):  # cannot fork, or no `ls`: continue, since storage rarely hangs
         subprocess.call(("ls", "-nL", "--", directory), stdin=devnull, stdout=devnull, stderr=devnull)

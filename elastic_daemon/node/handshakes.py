@@ -1,15 +1,11 @@
 """Accepts the connections that pass a handshake, on a port that strangers can reach too."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Final, Generic, Self, TypeVar
-
-ResultT = TypeVar("ResultT")
+from typing import Final, Self
 
 MAX_PENDING: Final = 128
 """Unfinished handshakes. The oldest makes room, so strangers can use up neither the descriptors nor the places."""
@@ -17,7 +13,7 @@ SILENT_S: Final = 30
 """How long the kernel keeps a connection that has sent nothing from us."""
 
 
-class HandshakeListener(Generic[ResultT]):
+class HandshakeListener[ResultT]:
     """Listens on a free port of `address`. Clients must send first.
 
     `shake` advances a connection's handshake whenever data has arrived, and returns its result. It raises
@@ -82,7 +78,7 @@ class HandshakeListener(Generic[ResultT]):
     def _advance(self, fd: int) -> None:
         try:
             result = self._shake(self._pending[fd])
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             pass
         except OSError:
             self._pending.pop(fd).close()

@@ -1,7 +1,5 @@
 """Network helpers: loopback and interface addresses, RDMA port monitoring, and warnings about NCCL's fabrics."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes.util
 import fcntl

@@ -4,8 +4,6 @@ A node makes no decisions: it executes commands and sends reports. The superviso
 the agent relays for a worker node's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

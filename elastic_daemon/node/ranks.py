@@ -1,7 +1,5 @@
 """Forks, kills and reaps the ranks of one node through its zygote, and reports their exits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A node's resources: free memory under cgroup limits, file system space, and the CPUs local to a GPU."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

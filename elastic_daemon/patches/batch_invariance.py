@@ -6,8 +6,6 @@ kernels round differently in those cases. vLLM has no batch-invariant mode on CP
 The zygote imports this module, so vLLM modules that only workers need are imported inside the functions.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

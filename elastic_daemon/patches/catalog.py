@@ -1,7 +1,5 @@
 """Every patch that the daemon applies to a library. docs/patches.md summarizes them for users."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 

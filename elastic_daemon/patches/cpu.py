@@ -1,7 +1,5 @@
 """Expert parallelism and kernel fixes for vLLM's CPU backend."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

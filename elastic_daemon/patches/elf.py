@@ -4,8 +4,6 @@ The usual method, a preloaded library, needs a compiler and must be present from
 instead rewrites one entry of the ELF symbol table, in the memory of the current process only.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -5,8 +5,6 @@ rounded, on the rank that owns the token. The combine step then sends four times
 with `VLLM_BATCH_INVARIANT=1`.
 """
 
-from __future__ import annotations
-
 import structlog
 import torch
 from vllm import envs

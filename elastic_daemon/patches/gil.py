@@ -5,8 +5,6 @@ The main thread runs on until the driver blocks it: in a launch when the queue i
 torch releases the GIL there; this module avoids the calls that do not.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

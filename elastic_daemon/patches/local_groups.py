@@ -1,7 +1,5 @@
 """Process groups without sockets for the groups that vLLM creates in a worker, which contain only that process."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import wraps

@@ -1,7 +1,5 @@
 """Builds every MoE layer so that its experts can move between ranks."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable

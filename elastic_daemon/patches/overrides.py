@@ -1,7 +1,5 @@
 """Temporary overrides of configuration values."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ An expert can move if all of its data lies in its own rows of the layer's parame
 serves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

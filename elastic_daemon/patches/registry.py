@@ -4,8 +4,6 @@ A caller passes the id of the patch, the module, class or instance to patch, and
 replacement itself is installed, so calling it costs nothing extra. Outside its vLLM versions a patch is skipped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Fixes for vLLM's scheduler. Most of the bugs show only when many requests arrive at once, as after a fault."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """A memory and matmul test that a rank runs on its device at startup."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

@@ -12,8 +12,6 @@
 `"rank": null` selects every rank. Nothing is installed if the variables are unset.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

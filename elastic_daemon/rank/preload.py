@@ -1,7 +1,5 @@
 """Startup work of CPU ranks that the zygote does once before forking, so that ranks start faster."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 

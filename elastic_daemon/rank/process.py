@@ -1,7 +1,5 @@
 """The entry point of a rank process: device checks, engine construction and failure reporting."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

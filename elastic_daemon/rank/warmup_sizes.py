@@ -6,8 +6,6 @@ counts, and clients are waiting for its first step. Other kernels depend on the 
 a survivor has more than before.
 """
 
-from __future__ import annotations
-
 MAX_WARMUP_RANK_LOSSES = 2
 
 KERNEL_TOKEN_BUCKETS = (1, 2, 4, 8, 16, 24, 32, 48, 64, 96, 128, 256, 512, 1024, 1536, 2048, 3072, 4096)

@@ -4,8 +4,6 @@ Everything else is decided from vLLM's parsed configuration. tests/contract/vllm
 that both parsers agree.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ The daemon replaces `vllm serve`, so it honors, ignores or rejects each variable
 Other vLLM variables reach the engine and the request handlers unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ Any printable ASCII can be a key, so a line is rejected only if it is evidently 
 most a warning. Messages have the line's number and never its text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

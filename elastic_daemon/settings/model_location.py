@@ -1,7 +1,5 @@
 """Checks of the MODEL argument, and access to gated models on the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describes the settings and formats their current values, for `--help`, the manual and `elastic-daemon config`."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 import types

@@ -1,7 +1,5 @@
 """Builds layers of values that remember their source from flags, environment variables and files, and merges them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

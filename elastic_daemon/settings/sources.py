@@ -1,7 +1,5 @@
 """Loads the settings from flags, environment variables (`ELASTIC_*`) and one file, in that order of precedence."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The server's TLS configuration, from vLLM's `--ssl-*` flags. The client side is in `cli/client.py`."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import asdict, dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parses the TOML settings file: the daemon's settings at the top, and vLLM's flags in the table `[vllm]`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from datetime import date, time
 from typing import Any

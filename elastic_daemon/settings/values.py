@@ -4,8 +4,6 @@ TOML and YAML guess a type for an unquoted value, and would turn the name `1.10`
 text of each value, and the flag decides how to read it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from dataclasses import dataclass

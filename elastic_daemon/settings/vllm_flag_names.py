@@ -3,8 +3,6 @@
 tests/contract/vllm_compat/config/test_vllm_arity.py checks the tables against vLLM's parser.
 """
 
-from __future__ import annotations
-
 from elastic_daemon.settings.vllm_flags import BOOLEAN_FLAGS, INVERTED_BOOLEAN_FLAGS, NON_NEGATABLE_FLAGS
 
 

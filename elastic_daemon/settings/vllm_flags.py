@@ -7,8 +7,6 @@ The arity tables distinguish MODEL from a flag's value without importing vLLM, w
 tests/contract/vllm_compat/config/test_vllm_arity.py checks them against vLLM's parser.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

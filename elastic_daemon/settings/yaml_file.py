@@ -3,8 +3,6 @@
 PyYAML implements YAML 1.1, which reads `0123` as octal and `12:30` as 750, so the loader keeps the text of each value.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection

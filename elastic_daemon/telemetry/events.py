@@ -1,7 +1,5 @@
 """The event log behind `/events`. Each event is also logged, at the level defined here."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

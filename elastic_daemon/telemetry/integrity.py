@@ -1,7 +1,5 @@
 """The metrics of the integrity checks, and the event for requests with non-finite logits."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 import math

@@ -4,8 +4,6 @@ A finding is exported as the time at which it last occurred. Prometheus cannot s
 a counter for every combination of these labels cannot exist beforehand.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Escapes control characters in the log records of vLLM and other libraries, which quote clients' text as it came."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 A handler can block forever on a stalled syslog, an unread pipe or hung storage, and can raise when it opens its file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io

@@ -4,8 +4,6 @@
 a clear error if the unrelated PyPI package of that name shadows it.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

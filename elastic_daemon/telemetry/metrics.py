@@ -1,7 +1,5 @@
 """The supervisor's Prometheus metrics, and the measurements of event loop lag and token gaps that feed them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The parts of tracing that do not import OpenTelemetry: the endpoint, and the reasons why attempts end."""
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 
 OTLP_TRACES_PREFIX = "OTEL_EXPORTER_OTLP_TRACES_"

@@ -4,8 +4,6 @@ The middleware passes the request span on in `traceparent`, as if the client had
 the attempt spans thus become its children in any process. This module is imported only if an endpoint is set.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

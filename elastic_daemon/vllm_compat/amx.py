@@ -1,7 +1,5 @@
 """Support for CPU ranks on processors with AMX (Sapphire Rapids and later), where vLLM selects different kernels."""
 
-from __future__ import annotations
-
 import torch
 from vllm.config import VllmConfig
 from vllm.v1.attention.backends.registry import AttentionBackendEnum

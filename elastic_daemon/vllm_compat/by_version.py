@@ -3,8 +3,6 @@
 `VLLM` is the adapter for the installed version. `versions.py` lists the supported versions.
 """
 
-from __future__ import annotations
-
 import copy
 import importlib
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Reduce errors from vLLM's parser and configuration to one line."""
 
-from __future__ import annotations
-
 import re
 
 PYDANTIC_HEADER = re.compile(r"\d+ validation errors? for \w+$")

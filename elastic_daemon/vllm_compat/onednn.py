@@ -4,8 +4,6 @@ Neither library exports that memory, so the layer multiplies rows of the identit
 plus zeros: nothing is rounded, and neither the number of threads nor the order of the sum can change it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """A rank's start parameters, and the executor that runs its engine core and worker in one process."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

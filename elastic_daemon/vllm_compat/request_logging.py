@@ -3,8 +3,6 @@
 The daemon limits vLLM to errors unless VLLM_LOGGING_LEVEL is set, which would hide this output.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterable, Iterator

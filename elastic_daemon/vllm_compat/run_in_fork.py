@@ -1,26 +1,21 @@
 """Run a function in a fork, so that it leaves no threads or CUDA context in the zygote."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal
 import traceback
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from elastic_daemon.errors import ElasticError
 from elastic_daemon.node.processes.exit_status import describe_returncode
 from elastic_daemon.node.processes.fork import fork
 from watchdog.system.linux import wait_readable
 
-T = TypeVar("T")
-
 POLL_INTERVAL_S = 1.0
 
 
-def run_in_fork(fn: Callable[[], T], description: str, on_poll: Callable[[], None] = lambda: None) -> T:
+def run_in_fork[T](fn: Callable[[], T], description: str, on_poll: Callable[[], None] = lambda: None) -> T:
     """Return the result of `fn`. An ElasticError from it is re-raised, and any other error becomes a RuntimeError.
 
     `description` completes "the process that ..." in errors. `on_poll` runs every second, and kills the fork by

@@ -1,7 +1,5 @@
 """Separate transient startup errors (the node or the network) from permanent ones (the settings or the model)."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterator

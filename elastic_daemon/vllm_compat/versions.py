@@ -1,7 +1,5 @@
 """The supported vLLM versions. The daemon depends on vLLM's internals, so it refuses all others."""
 
-from __future__ import annotations
-
 from elastic_daemon.errors import MANUAL_URL, ConfigError, explain_import_errors
 from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental
 

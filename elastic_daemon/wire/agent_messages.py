@@ -3,8 +3,6 @@
 The same connection carries the commands and reports in `node_messages.py`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -5,13 +5,11 @@
 Decoding validates a line against the type annotations of its class. Nothing is unpickled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator
 from dataclasses import fields
-from typing import Any, Generic, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 import numpy as np
@@ -26,7 +24,6 @@ MAX_LINE_BYTES = 64 * 1024 * 1024
 CACHED_FIELDS = ("placement", "tokens")
 """Large immutable fields that are the same for all ranks, and are therefore encoded only once."""
 
-T = TypeVar("T")
 _encoded_fields: dict[str, tuple[object, msgspec.Raw]] = {}
 
 
@@ -59,7 +56,7 @@ def encode(message: Any) -> bytes:
         return json.dumps(plain, ensure_ascii=False).encode(errors="replace") + b"\n"
 
 
-class Decoder(Generic[T]):
+class Decoder[T]:
     """Decodes the messages of one direction, given as a union of message classes or as a single class."""
 
     def __init__(self, union: Any) -> None:

@@ -1,7 +1,5 @@
 """A rank's side of the control connection."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

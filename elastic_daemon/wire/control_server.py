@@ -1,13 +1,11 @@
 """The supervisor's server for control connections from ranks, the front end and agents."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os
 import socket
 import struct
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, assert_never
+from typing import Any, Final, NamedTuple, Protocol, assert_never
 
 from elastic_daemon.errors import ControlClosed
 from elastic_daemon.wire.agent_messages import AgentHello, AgentReport, ToAgent
@@ -22,9 +20,6 @@ FROM_RANK: Decoder[RankReport | Reply] = Decoder(RankReport | Reply)
 FROM_FRONTEND: Decoder[FrontendReport] = Decoder(FrontendReport)
 FROM_AGENT: Decoder[AgentReport] = Decoder(AgentReport)
 
-MessageT = TypeVar("MessageT")
-PeerT_contra = TypeVar("PeerT_contra", contravariant=True)
-MessageT_contra = TypeVar("MessageT_contra", contravariant=True)
 
 _UCRED: Final = struct.Struct("iII")  # uid and gid are unsigned, up to 2^32 - 2
 
@@ -44,7 +39,7 @@ def get_peer_credentials(connection: socket.socket) -> PeerCredentials:
     return PeerCredentials(*_UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)))
 
 
-class Peer(Generic[MessageT]):
+class Peer[MessageT]:
     """A connected process that accepts messages of type `MessageT`."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
@@ -113,9 +108,9 @@ class AgentPeer(Peer[ToAgent]):
         self._writer.close()
 
 
-class PeerHandler(Protocol[PeerT_contra, MessageT_contra]):
-    def on_connect(self, peer: PeerT_contra, /) -> None: ...
-    def on_message(self, peer: PeerT_contra, message: MessageT_contra, /) -> None: ...
+class PeerHandler[PeerT, MessageT](Protocol):
+    def on_connect(self, peer: PeerT, /) -> None: ...
+    def on_message(self, peer: PeerT, message: MessageT, /) -> None: ...
 
 
 class AgentHandler(PeerHandler[AgentPeer, AgentReport], Protocol):
@@ -147,7 +142,7 @@ class ControlServer:
         try:
             if get_stream_credentials(writer).uid == os.getuid():
                 await self._serve_peer(reader, writer)
-        except (ConnectionError, InvalidMessage):
+        except ConnectionError, InvalidMessage:
             pass
         finally:
             self._writers.discard(writer)

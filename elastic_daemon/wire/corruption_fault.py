@@ -1,7 +1,5 @@
 """The trigger of `ELASTIC_FAULT_CORRUPT`: one JSON request and one reply on a Unix socket of the process to damage."""
 
-from __future__ import annotations
-
 import json
 import socket
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Identifiers that the front end and the engines share: attempt ids, ZMQ identities and DP wave numbers."""
 
-from __future__ import annotations
-
 WAVES_PER_EPOCH = 10**12
 """vLLM starts a new wave for each request to an idle server, and an epoch may last for years."""
 

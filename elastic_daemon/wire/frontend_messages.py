@@ -1,7 +1,5 @@
 """Messages between the front end and the supervisor. Some controller events are sent as messages unchanged."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from elastic_daemon.controller import protocol as p

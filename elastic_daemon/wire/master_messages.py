@@ -1,7 +1,5 @@
 """Packets between the master process and a supervisor, or a successor on its own connection during an upgrade."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from elastic_daemon.wire.codec import Decoder

@@ -3,8 +3,6 @@
 They are method calls on the head node, and cross the agent's connection on a worker node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Messages between a rank and the supervisor. Most are controller events and actions, sent unchanged."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -3,8 +3,6 @@
 The two may run different versions. If they cannot decode each other's messages, the daemon does a full restart.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from elastic_daemon.wire.codec import Decoder

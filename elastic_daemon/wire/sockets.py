@@ -1,7 +1,5 @@
 """Accepts and watches plain sockets in an event loop, so that they can still be passed to another process."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Messages carry no version, so two versions are compared by this structure. Modul
 other than tags, so code can move without forcing a restart.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass

@@ -1,7 +1,5 @@
 """Mutual TLS between nodes, from one PEM file with a key, its certificate, and the trusted certificates."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

@@ -5,8 +5,6 @@ real response. To resume a stream, the gateway puts its journal before the reque
 journal. `GET /readyz` with the key returns a `ServerStatus`.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Requests from the supervisor to the zygote, which handles one at a time, and their replies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from elastic_daemon.checkpoint.file_identity import FileIdentities

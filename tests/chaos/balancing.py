@@ -1,7 +1,5 @@
 """Flags that make a daemon move experts often."""
 
-from __future__ import annotations
-
 import json
 
 BALANCING = json.dumps({"step_interval": 10, "window_size": 2})

@@ -1,7 +1,5 @@
 """Buggy user logits processors, which crash the rank that runs them."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from typing import Any

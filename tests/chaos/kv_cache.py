@@ -1,7 +1,5 @@
 """Prompts and flags for tests of KV cache offloading and disaggregated prefill."""
 
-from __future__ import annotations
-
 import json
 
 from elastic_daemon.cli.drill.load import make_prompts

@@ -1,7 +1,5 @@
 """Long prompts whose KV blocks move between ranks, and a run that a fault disturbs."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 

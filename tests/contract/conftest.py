@@ -1,7 +1,5 @@
 """Fixtures: simulated GPUs, a process that queries them through pynvml, and a disk with free space."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The private parts of vLLM that the daemon relies on. A failure here shows what a new vLLM has changed."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """Run a real node agent next to a `Cluster`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Read the dashboard's state from the page."""
 
-from __future__ import annotations
-
 from tests.support.browser import Browser
 
 FIGURES = (

@@ -1,7 +1,5 @@
 """Disaggregated prefill: a stock vLLM peer, and clients that call the prefill and decode servers as a proxy would."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -122,7 +120,7 @@ def stream_prefilled(
             else:
                 found = await asyncio.gather(*(prefill(client, prefill_url, prompt) for prompt in prompts))
                 await asyncio.to_thread(before)
-                seen = await asyncio.gather(*map(decode, prompts, found))
+                seen = await asyncio.gather(*map(decode, prompts, found, strict=True))
         await trigger.done()
         return list(seen)
 

@@ -1,7 +1,5 @@
 """Read a running server's Prometheus metrics."""
 
-from __future__ import annotations
-
 import httpx
 
 from bench.lib.metrics import parse_samples

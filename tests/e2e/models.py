@@ -1,7 +1,5 @@
 """Write tiny checkpoints with random weights, in the hub's layout."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run stock vLLM's API server with forked children, which saves an 11 s import in each. Takes vLLM's flags."""
 
-from __future__ import annotations
-
 import os
 
 NICENESS = 10

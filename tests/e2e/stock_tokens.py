@@ -1,7 +1,5 @@
 """Generate reference tokens with stock vLLM on a single rank, without expert parallelism."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

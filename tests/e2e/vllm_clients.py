@@ -1,7 +1,5 @@
 """Run the `vllm` client commands that the manual names against a daemon with the bundled model."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Processes that share one GPU and form real NCCL groups. This module needs torch's CUDA build."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests resume after aborted steps despite garbage in the KV cache, which GPU attention reads past the end."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

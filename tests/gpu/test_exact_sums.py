@@ -1,7 +1,5 @@
 """The sum of a token's expert outputs does not depend on which ranks hold the experts."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

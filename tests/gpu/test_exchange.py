@@ -1,7 +1,5 @@
 """Dispatch and combine over real NCCL, in even and uneven steps. All members share one GPU."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading
@@ -37,7 +35,7 @@ def exchange_is_correct(group, counts):
     gathered = group.device_communicator.all_gatherv(local, counts)
     summed = group.device_communicator.reduce_scatterv(gathered[0] * (group_rank + 1), counts)
     expected = [hidden, weights, ids, local[0] * sum(range(len(counts) + 1))]
-    return all(map(torch.equal, [*gathered, summed], expected))
+    return all(map(torch.equal, [*gathered, summed], expected, strict=True))
 
 
 def run_member(pipe, aborted, port):

@@ -1,7 +1,5 @@
 """Short runs of the GPU drill's parts. All ranks share one GPU."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Graph pieces captured while serving keep their cuBLAS workspace when another graph is destroyed."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A member dies while NCCL connects, and the others abort and connect without it. All share one GPU."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """`advance_generator` consumes as much of a seeded GPU generator as the sampler of model runner V1."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

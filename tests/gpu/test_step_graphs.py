@@ -1,7 +1,5 @@
 """CUDA graphs with NCCL collectives stop when their group is aborted. All members share one GPU."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

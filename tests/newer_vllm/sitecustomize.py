@@ -1,7 +1,5 @@
 """Make the daemon run a GPU-only vLLM version on CPU. `scripts/newer_vllm.sh` puts this on PYTHONPATH."""
 
-from __future__ import annotations
-
 import importlib.util
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Start a daemon whose ranks run the GPU worker on CPU tensors, and inject faults into its collectives."""
 
-from __future__ import annotations
-
 import json
 import os
 import socketserver

@@ -1,7 +1,5 @@
 """The daemon that the tests of this stage share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """What tests and the stand-ins in a daemon's ranks tell each other."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

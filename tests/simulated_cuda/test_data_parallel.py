@@ -1,7 +1,5 @@
 """Ranks with the GPU worker keep their answers correct through faults and scaling."""
 
-from __future__ import annotations
-
 import json
 from array import array
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ranks without integrity checks, by choice or after a failed self-test, still serve and still guard their logits."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

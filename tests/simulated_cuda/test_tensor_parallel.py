@@ -1,7 +1,5 @@
 """Tensor-parallel ranks with the GPU worker, which have three NCCL groups in each epoch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.cluster import PROMPTS, START_TIMEOUT_S, assert_correct_output

@@ -3,8 +3,6 @@
 Neither program is a dependency of the project, so tests that use them are skipped where they are missing.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """TLS certificates for test servers."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 from typing import NamedTuple

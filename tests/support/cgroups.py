@@ -1,7 +1,5 @@
 """A temporary cgroup that limits memory or tasks, like that of a container."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

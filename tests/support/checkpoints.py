@@ -1,7 +1,5 @@
 """Build each test checkpoint once per pytest run."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 from pathlib import Path

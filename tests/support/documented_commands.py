@@ -1,7 +1,5 @@
 """Which test runs each command in the manual, or why no test can."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from types import ModuleType

@@ -1,7 +1,5 @@
 """Parsing of the README and the manual: prose, code spans, anchors and shell commands."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Processes and a clock for testing a `Child` in simulated time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -1,7 +1,5 @@
 """Run pytest and its workers in forks of the fork server, with vLLM already imported. Takes pytest's arguments."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

@@ -1,7 +1,5 @@
 """Fuzz an HTTP API from its OpenAPI document."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -36,7 +34,7 @@ def _ignore_client_errors() -> Iterator[None]:
     """
     try:
         yield
-    except (Timeout, InvalidHeader, InvalidURL):
+    except Timeout, InvalidHeader, InvalidURL:
         pass
     except RequestsConnectionError as error:
         if not (error.args and isinstance(error.args[0], ReadTimeoutError)):  # a timeout while reading the body

@@ -1,7 +1,5 @@
 """Find heartbeat pages by scanning their directory. The real watchdog gets their paths from the daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

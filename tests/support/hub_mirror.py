@@ -1,7 +1,5 @@
 """A fake model hub on loopback, for `HF_ENDPOINT`. It implements only what a download needs."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -3,8 +3,6 @@
 Skips whose reason is not in .ci/allowed-skips.txt are listed above the counts.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

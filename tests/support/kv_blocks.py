@@ -1,7 +1,5 @@
 """KV blocks whose bytes follow from their keys, so that any read from a pool can be checked."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path

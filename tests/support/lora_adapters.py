@@ -1,7 +1,5 @@
 """LoRA adapters for the bundled model, in the layout that PEFT writes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Sequence

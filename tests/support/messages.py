@@ -1,7 +1,5 @@
 """Check the values in a message without depending on its wording."""
 
-from __future__ import annotations
-
 import re
 
 NUMBER = re.compile(r"(?<![\w.-])\d+(?:\.\d+)?(?!\w)")

@@ -4,8 +4,6 @@ The command is unchanged except for the number of GPUs and nodes, step size limi
 needs Blackwell.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

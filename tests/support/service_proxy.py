@@ -1,7 +1,5 @@
 """A TCP proxy that routes each new connection like a Kubernetes Service. Established ones keep their backend."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Timing tolerance. `bench/` checks latency targets on idle machines; tests only catch gross overruns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Skip tests whose external requirements are missing, or fail them if `REQUIRE_TOOLS=1` is set."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Unit tests must start in seconds, so they may not import slow packages."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

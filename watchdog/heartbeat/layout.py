@@ -38,8 +38,6 @@ be put to use if 0 then means "unknown".
 Counters restart at 0 in each epoch, so that all ranks of the epoch have comparable values.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum

@@ -1,7 +1,5 @@
 """Reads the heartbeat pages of the bound ranks, turns findings into evidence, and times standstill fences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path

@@ -14,8 +14,6 @@ Announced long work has fixed, wide limits, because its past intervals do not pr
 regrouping have none: they take as long as the storage does, and the daemon, which sees their progress, times them out.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ The process state is sent with the page, because only the worker node's kernel k
 a page changes, so the nodes' clocks need not agree.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

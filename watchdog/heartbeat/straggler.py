@@ -8,8 +8,6 @@ Time in which a GPU may have waited for its host ("starved") is deducted from it
 GPU whose host is the slowest is not at fault, and is compared with hosts that run ahead.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Only the thread that launches collectives may write, except for `report_async_er
 prove nothing about it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os

@@ -3,18 +3,14 @@
 A child that is blocked in the driver cannot report that itself, so it updates the page before and after each call.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct
 import time
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from watchdog.system import linux
-
-T = TypeVar("T")
 
 CALL_NAMES = ("none", "init", "count", "handle", "identity", "fields", "links", "clocks", "ecc", "rows", "pcie",
               "fabric", "temperature", "processes", "event_set", "register", "wait", "shutdown")  # fmt: skip
@@ -46,7 +42,7 @@ class CallPage:
         self._map = mmap.mmap(fd, _PAGE_BYTES)
         self._cycles = 0
 
-    def call(self, name: str, function: Callable[[], T], gpu: str = "") -> T:
+    def call[T](self, name: str, function: Callable[[], T], gpu: str = "") -> T:
         """Run `function` as a recorded driver call. An error also counts as a response from the driver."""
         started, cpu_ns = time.monotonic_ns(), time.process_time_ns()
         _CALL_STRUCT.pack_into(self._map, 0, self._cycles, started, CALL_NAMES.index(name), cpu_ns, gpu.encode())

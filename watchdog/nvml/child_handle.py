@@ -1,7 +1,5 @@
 """Starting, observing and killing the NVML child processes (`child_main.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -18,7 +16,6 @@ from typing import Any
 from watchdog.nvml.call_page import CallPage, DriverCall, create_page_fd
 from watchdog.system import linux
 from watchdog.system.logs import log
-from watchdog.system.threads import disable_blocking_vfork
 
 Message = dict[str, Any]
 _MAX_LINE_BYTES = 1 << 20
@@ -44,7 +41,6 @@ def spawn_child(
     role: str, arguments: Iterable[str], environment: Mapping[str, str]
 ) -> tuple[subprocess.Popen[bytes], CallPage]:
     """Start a child, or raise OSError. This can block on storage, and the child dies when the calling thread exits."""
-    disable_blocking_vfork()
     with _archive_lock:
         archive_fd = source_archive_fd()
     python_path = os.pathsep.join(filter(None, (f"/proc/self/fd/{archive_fd}", environment.get("PYTHONPATH"))))
@@ -135,7 +131,7 @@ class ChildHandle:
         try:
             fields = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()
             state, used_s = fields[0].decode(), (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return False
         _, call = self._page.read()
         if call is None:

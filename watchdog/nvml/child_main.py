@@ -25,8 +25,6 @@ It reads one command per line, with GPU lists in the format of enumeration.py:
     expect GPUS  ranks are bound to these GPUs, so reinitialize if one is not open
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -21,19 +21,15 @@ worked before. A *reading* is a flat dict; the fields down to `reasons` are read
     errors           field -> error, for the fields that could not be read; the GPU is "ok" while any field can
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pynvml as nv
 
 from watchdog.nvml.call_page import CallPage
 from watchdog.nvml.enumeration import INDEX_PREFIX, GpuSlots, find_safe_indices
-
-T = TypeVar("T")
 
 ALL_LINKS = 0xFFFFFFFF  # the scope of an NVLink field that sums all links; nvml.h promises it only for some fields
 UNSUPPORTED_ERRORS = (
@@ -163,7 +159,7 @@ class GpuDevice:
         except nv.NVMLError:
             return None
 
-    def _call(self, call: str, function: Callable[[], T]) -> T:
+    def _call[T](self, call: str, function: Callable[[], T]) -> T:
         """Make a recorded call. Raise GpuReadError if the GPU is unusable, or NVMLError if only this query failed."""
         try:
             return self._page.call(call, function, self.uuid)

@@ -4,8 +4,6 @@ A GPU is named by its UUID, or `index:N` until that has been read. Its *slot* is
 Children receive both as text: `GPU-…@00000000:C1:00.0,index:3`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 

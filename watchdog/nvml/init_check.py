@@ -4,8 +4,6 @@ Running processes keep what they have opened. Without this check, an upgraded dr
 devices would go unnoticed until the next fault, when a rank has to start. A failure is not evidence against any GPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -16,8 +16,6 @@ A child may respond to an older command than the last one sent. Each response th
 updates the GPUs that it mentions. All times are CLOCK_MONOTONIC seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ Verdicts concern GPUs that are in use, while this list covers every GPU that NVM
 another program makes a GPU unfit, because avoiding a GPU for its health would be enforcement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 Signals have names such as `xid:79`, `recovery_action:1` and, for section [signal], `gpu_lost`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

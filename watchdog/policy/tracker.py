@@ -3,8 +3,6 @@
 It does no I/O and reads no clock: the service passes in observations and times, and delivers the updates.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Collection, Iterable, Mapping

@@ -10,8 +10,6 @@
 - Repeated failures put a GPU in quarantine, and repeated hangs of its ranks drain it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

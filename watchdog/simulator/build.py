@@ -1,7 +1,5 @@
 """`python -m watchdog.simulator.build`: compiles the simulated driver if it is missing or out of date."""
 
-from __future__ import annotations
-
 import sys
 
 from watchdog.simulator import library

@@ -5,8 +5,6 @@ therefore never loaded, and checkouts that share an environment do not overwrite
 environment is read-only, they are built in the runtime directory instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shlex

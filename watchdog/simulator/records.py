@@ -1,7 +1,5 @@
 """The healthy values of a simulated GPU's record, and its conversion to the public `GpuState`."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass

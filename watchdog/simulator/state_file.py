@@ -4,8 +4,6 @@ The library provides what Python cannot: ordered stores that other processes nev
 `native/state.h` defines the layout, and the structures here are checked against it when the library is loaded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

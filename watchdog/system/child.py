@@ -4,14 +4,12 @@ It has no thread or event loop of its own, and never blocks except in `start`. I
 loop, and logs the events that it returns.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from watchdog.system.observer_clock import ObserverClock
 
@@ -98,10 +96,8 @@ class Exited:
 
 ChildEvent = Started | NotStarted | Hung | Exited
 
-ProcessT = TypeVar("ProcessT", bound=Process)
 
-
-class Child(Generic[ProcessT]):
+class Child[ProcessT: Process]:
     """Keeps one process running. `spawn` creates it or raises OSError, and `process` is one that already runs."""
 
     def __init__(

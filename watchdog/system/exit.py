@@ -1,7 +1,5 @@
 """Exits a process that may have abandoned a thread."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Makes child processes import the same code as their parent."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

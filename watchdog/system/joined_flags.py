@@ -4,8 +4,6 @@ argparse takes any argument with a space for a value. So `"--api-key KEY"` would
 a model's name. The Helm chart's validate.yaml has the same patterns.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 Several use ctypes because conda's Python is built for older systems and lacks them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

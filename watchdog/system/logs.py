@@ -9,8 +9,6 @@ as `<4>rank_excluded rank=2 reason="..."` (see sd-daemon(3)). An entry's MESSAGE
 can be parsed, because each value is a bare word or JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -38,7 +36,7 @@ def stderr_is_journal() -> bool:
     """Return whether stderr is still the stream that systemd connected to the journal."""
     try:
         stat = os.fstat(sys.stderr.fileno())
-    except (OSError, ValueError, AttributeError):  # closed, or not a file
+    except OSError, ValueError, AttributeError:  # closed, or not a file
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{stat.st_dev}:{stat.st_ino}"
 
@@ -173,9 +171,7 @@ def configure_logging() -> None:
         raise OptionError(f"ELASTIC_LOG_FORMAT: expected json, text or journal (got {fmt!r})")
     # Imported late, because the relay process uses this module but needs neither of these.
     from watchdog.system.output import redirect_to_relay
-    from watchdog.system.threads import disable_blocking_vfork
 
-    disable_blocking_vfork()
     redirect_to_relay(format_lines_lost, restart_in_thread=True)
     log.level, log.format = LogLevel[level.upper()], detect_log_format()
     log.use_journal = log.format == "journal" and stderr_is_journal()

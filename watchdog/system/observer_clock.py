@@ -1,7 +1,5 @@
 """The clock for timeouts that blame another process, which a stall of the observer must not trigger."""
 
-from __future__ import annotations
-
 
 class ObserverClock:
     """A clock that only counts the time in which the observer was running."""

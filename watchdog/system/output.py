@@ -4,8 +4,6 @@
 reads. This also covers child processes and C libraries. Output that goes to the journal needs no relay.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """The location of the runtime directory that a daemon shares with its watchdog."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

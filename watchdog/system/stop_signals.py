@@ -3,8 +3,6 @@
 Without a handler, the process would die by the signal and leave its files, or ignore it as pid 1 of a container.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal

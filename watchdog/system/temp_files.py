@@ -1,7 +1,5 @@
 """Names for temporary files that identify their writer, so that those of a killed process can be removed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Keeps untrusted text from controlling a terminal or forging a log line, and output from failing in any locale."""
 
-from __future__ import annotations
-
 import argparse
 import codecs
 import io

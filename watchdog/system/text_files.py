@@ -1,7 +1,5 @@
 """Reading of user-written text files (settings, keys, chat templates) in any common encoding and line ending."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,16 +1,10 @@
 """Threading helpers for nodes where a task limit or low memory can prevent new threads."""
 
-from __future__ import annotations
-
 import asyncio
-import subprocess
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def is_thread_start_error(error: RuntimeError) -> bool:
@@ -18,16 +12,10 @@ def is_thread_start_error(error: RuntimeError) -> bool:
     return "can't start new thread" in str(error)
 
 
-def disable_blocking_vfork() -> None:
-    """Disable vfork before Python 3.11.5 (as in Debian 12), where a slow exec would block all other threads."""
-    if sys.version_info < (3, 11, 5):
-        subprocess._USE_VFORK = False  # type: ignore[misc]
-
-
 class CallerRunsExecutor(ThreadPoolExecutor):
     """A thread pool that runs the work in the submitting thread if it cannot start a worker thread."""
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future: Future[T] = Future()
         claimed = threading.Lock()  # the work stays queued after a failed thread start, and must not run twice
 

@@ -5,8 +5,6 @@ Each format prints one line of JSON, with a reason if it failed. OUT receives th
 end of each process's log in `formats.log`.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -3,8 +3,6 @@
 Each call needs its own process, because vLLM initializes the device and its process groups only once.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs a worker's integrity checks without an engine core, to show that they raise no false alarm and miss no bit."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Any
 

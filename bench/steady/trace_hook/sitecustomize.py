@@ -3,8 +3,6 @@
 With this directory on PYTHONPATH, Python imports this file at startup, so it reaches every process of a server.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Serves the files in `static/` unchanged. The page needs no build step and loads nothing from other origins."""
 
-from __future__ import annotations
-
 import hashlib
 from importlib import resources
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """The supervisor's FastAPI app, which works with or without a front end."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Annotated, Any, Protocol

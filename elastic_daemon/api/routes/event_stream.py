@@ -4,8 +4,6 @@ A reader has only a position in the event log, plus the transport's buffer of a 
 if it stops reading or falls behind the oldest retained event, and can resume with `Last-Event-ID`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

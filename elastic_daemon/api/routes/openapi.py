@@ -1,7 +1,5 @@
 """The OpenAPI document of the control routes, including the request bodies, which FastAPI does not parse."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from typing import Any

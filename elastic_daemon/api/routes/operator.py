@@ -1,7 +1,5 @@
 """Routes for operators: scaling, actions on ranks and GPUs, automation, autoscaling, reloads and upgrades."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict
 from datetime import UTC, datetime

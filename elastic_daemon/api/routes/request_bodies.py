@@ -3,10 +3,8 @@
 A quoted number, a boolean for a number or an unknown field is an error, because these requests can remove GPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from starlette.requests import Request
@@ -17,7 +15,6 @@ DRAIN_TIMEOUT_S = 120.0  # vLLM's default
 MAX_ECHO_CHARS = 80
 
 Seconds = Annotated[float, Field(gt=0, le=MAX_TIMEOUT_S, allow_inf_nan=False)]
-BodyT = TypeVar("BodyT", bound=BaseModel)
 
 
 class InvalidBody(ValueError):
@@ -50,7 +47,7 @@ class SwitchBody(_StrictModel):
     enabled: bool
 
 
-async def read_body(request: Request, model: type[BodyT]) -> BodyT:
+async def read_body[BodyT: BaseModel](request: Request, model: type[BodyT]) -> BodyT:
     """Read and parse a JSON body, treating an empty one as `{}`. Raise InvalidBody."""
     body = bytearray()
     async for chunk in request.stream():

@@ -1,7 +1,5 @@
 """Normalizes the size fields of config.json, which each model family names differently."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Determines a model's expert and non-expert sizes from config.json and the safetensors headers."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

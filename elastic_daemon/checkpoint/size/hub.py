@@ -1,7 +1,5 @@
 """Reads a Hugging Face model's configuration and tensor sizes, without downloading its weights."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Derives the stored bytes per weight of a linear module from a checkpoint's quantization settings."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Determines the tensor-parallel sizes that a model's configuration allows."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Non-expert weights are those that every rank holds: attention, dense layers, sha
 vision tower. Norms and biases are omitted, and so are MTP layers, which only speculative decoding loads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from statistics import fmean
 from typing import Any, Final

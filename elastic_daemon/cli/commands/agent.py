@@ -1,7 +1,5 @@
 """`elastic-daemon agent`: runs ranks on a worker node for the daemon on the head node."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -3,8 +3,6 @@
 It takes only files and routes that have neither keys nor prompts. Logs and the environment may have both.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

@@ -1,7 +1,5 @@
 """`elastic-daemon check-upgrade`: tells whether the installed code can join a running group, before anything rolls."""
 
-from __future__ import annotations
-
 import httpx
 import msgspec
 

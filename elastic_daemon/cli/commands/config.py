@@ -1,7 +1,5 @@
 """`elastic-daemon config` and `serve --print-config`: show the effective settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from elastic_daemon.errors import ConfigError

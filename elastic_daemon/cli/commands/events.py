@@ -1,7 +1,5 @@
 """`elastic-daemon events`: prints the event log, and follows it across a restart."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json
@@ -10,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, wait_exponential
@@ -23,8 +21,6 @@ RECONNECT_TIMEOUT_S = 60.0
 """How long `events --follow` waits for an unreachable daemon."""
 
 RECONNECT_DELAY_S = 0.2
-
-T = TypeVar("T")
 
 
 def run_events(args: argparse.Namespace) -> int:
@@ -67,7 +63,7 @@ def follow_events(endpoint: DaemonEndpoint) -> Iterator[dict[str, Any]]:
             last = None
 
 
-def _retry_until_reachable(request: Callable[[], T]) -> T:
+def _retry_until_reachable[T](request: Callable[[], T]) -> T:
     def warn_once(state: RetryCallState) -> None:
         if state.attempt_number == 1:
             print("elastic-daemon: lost the connection to the daemon, retrying", file=sys.stderr)

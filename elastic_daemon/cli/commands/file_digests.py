@@ -3,8 +3,6 @@
 Ranks and the front end read these files only at startup, so a service restart must detect whether they have changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import hashlib

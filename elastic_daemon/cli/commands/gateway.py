@@ -1,7 +1,5 @@
 """The `gateway` command."""
 
-from __future__ import annotations
-
 import argparse
 import ssl
 

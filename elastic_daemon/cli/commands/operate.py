@@ -4,8 +4,6 @@ An operation is submitted without waiting and then polled, which shows progress 
 Progress goes to standard error and the result to standard output.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -14,8 +14,6 @@ Here each of those ports proxies to the single front end. If all ranks are on on
 that the multi-port mode still opens its ports.
 """
 
-from __future__ import annotations
-
 import argparse
 import socket
 from collections.abc import Sequence

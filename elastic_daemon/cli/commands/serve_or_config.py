@@ -1,7 +1,5 @@
 """Reads the command line of `serve` and `config`, which also accept vLLM's flags, and starts a head or a worker."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

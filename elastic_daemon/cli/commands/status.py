@@ -1,7 +1,5 @@
 """`elastic-daemon status`: shows `/health`, once or repeatedly."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The sequence of a drill: warm-up, reference run, run with a kill, and comparison."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

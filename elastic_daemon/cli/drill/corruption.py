@@ -1,7 +1,5 @@
 """The sequence of `drill --fault corrupt`: reference run, damage under load, and the answers after the repair."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Finds or starts the daemon under test, and kills its ranks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The load generator of a drill: streaming completion clients, and a probe for its own scheduling delay."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ Identical tokens do not prove identical logits, since a drill has few near-ties.
 fault. Afterwards their first half is sent in the prompt, as in a replay, and the second half is decoded again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl
@@ -110,7 +108,9 @@ async def measure_logprob_drift(url: str, baseline: LogprobBaseline, tls: ssl.SS
         except httpx.HTTPError:
             return None
     comparable = first_difference(baseline.tokens, choice["token_ids"]) + 1
-    return max(map(max_logprob_difference, baseline.logprobs[:comparable], choice["logprobs"]["top_logprobs"]))
+    return max(
+        map(max_logprob_difference, baseline.logprobs[:comparable], choice["logprobs"]["top_logprobs"], strict=False)
+    )
 
 
 def max_logprob_difference(left: Mapping[str, float], right: Mapping[str, float]) -> float:

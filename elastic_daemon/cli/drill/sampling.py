@@ -1,7 +1,5 @@
 """Sampling parameters for test streams, including those whose replay depends on more state than the tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The autoscaling part of `plan`: the memory that a minimum size costs, and what it saves on a load trace."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from dataclasses import dataclass, replace

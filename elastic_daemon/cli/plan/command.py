@@ -1,7 +1,5 @@
 """`elastic-daemon plan`: reads a model's sizes, and prints the recommended deployment with its alternatives."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from dataclasses import replace

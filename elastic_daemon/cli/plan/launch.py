@@ -1,7 +1,5 @@
 """Writes a recommendation as a `serve` command and as values of the Helm chart."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import shlex

@@ -1,7 +1,5 @@
 """What a redundancy level leaves for requests on the GPUs, and what it needs in host memory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

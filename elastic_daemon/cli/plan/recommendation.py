@@ -1,7 +1,5 @@
 """Chooses the deployment that `plan` recommends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final

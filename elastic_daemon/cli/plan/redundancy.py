@@ -4,8 +4,6 @@ GPUs fail and are repaired independently at constant rates, so the number of fai
 The service is down while the remaining ranks cannot hold every expert, and during each shrink and rejoin.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

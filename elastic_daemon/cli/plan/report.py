@@ -1,7 +1,5 @@
 """The result of `plan`, and its JSON form."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Renders a plan for the terminal: the alternatives, the recommendation, and how to start it."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads a load trace: CSV as Grafana, a script or a spreadsheet in any locale saves it, or Prometheus's JSON."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """Draws a replayed trace as SVG: demand, the group's size and the overloaded minutes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """Reads a load trace from the result of a Prometheus range query."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict

@@ -5,8 +5,6 @@ minute when it is over. New ranks are paid from the order, and serve from the fi
 One order runs at a time, and no queue carries over.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Turns token counts over time, as monitoring systems record them, into the work of each minute."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The calls to the Kubernetes API, each with a short timeout. The only module that uses the client library."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Who may write the Lease, which pod gets which label, and whose clients may wait. Without I/O or a clock."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Tells Kubernetes which workers have ranks, so that a Deployment that is scaled down deletes idle ones first."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import aclosing

@@ -5,8 +5,6 @@ and it means that an outage of the API server stops only failover. If the outage
 from its health port that it still serves. That answer can only delay an election, so safety does not depend on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

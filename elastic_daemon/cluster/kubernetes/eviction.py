@@ -1,7 +1,5 @@
 """Evicts a worker pod, so that its Deployment replaces it. The Eviction API respects the disruption budget."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 from elastic_daemon.cluster.kubernetes.client import ApiFailure, KubernetesClient

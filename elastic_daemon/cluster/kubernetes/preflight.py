@@ -1,7 +1,5 @@
 """Checks at startup that the head can use the Kubernetes API, so that a missing right does not spoil a failover."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import structlog

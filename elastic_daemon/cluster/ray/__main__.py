@@ -1,7 +1,5 @@
 """The sidecar process that runs the agent pool. The master process restarts it if it exits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The Ray actor that reserves a node's resources and launches its agent."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -5,8 +5,6 @@ ranks are healthy. The node's next actor adopts the agent. Ray also kills an act
 and detaches immediately.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -3,8 +3,6 @@
 The node generates its own key and a certificate request, and the head node signs the request with the hosts key.
 """
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 
@@ -40,7 +38,7 @@ class CertificateAuthority:
             self._key = serialization.load_pem_private_key(content, None)
             self._certificates = x509.load_pem_x509_certificates(content)
             is_ca = self._certificates[0].extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-        except (ValueError, TypeError, x509.ExtensionNotFound):
+        except ValueError, TypeError, x509.ExtensionNotFound:
             is_ca = False
         if not is_ca:
             raise ConfigError(

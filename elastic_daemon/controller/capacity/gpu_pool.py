@@ -1,7 +1,5 @@
 """The GPU pool: which GPUs are usable, and which ranks are assigned to them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The set of wanted ranks, and when and where each of them is started or restarted."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field

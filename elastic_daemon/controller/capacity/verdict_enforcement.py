@@ -1,7 +1,5 @@
 """Enforcement of the watchdog's verdicts, and retries of those that had to be refused."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from elastic_daemon.controller import protocol as p

@@ -1,7 +1,5 @@
 """The decision on each watchdog verdict, and tracking of the ranks that remain suspect."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

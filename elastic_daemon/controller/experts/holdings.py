@@ -1,7 +1,5 @@
 """The controller's record of which rank holds which expert."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 

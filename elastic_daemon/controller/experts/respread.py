@@ -3,8 +3,6 @@
 At most one move runs at a time. A new epoch cancels it, and the fence responses then show where the experts are.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The vote on the results of the arithmetic audit, in which every shard computes the same known inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import chain

@@ -5,8 +5,6 @@ an audit result deviates, and before a planned leave. Changed weights end such a
 again after the repair.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Final
 

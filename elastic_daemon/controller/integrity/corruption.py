@@ -5,8 +5,6 @@ rank is never drained, because its experts and KV blocks would spread. Unlike a 
 that could be wrong, so it also applies to ranks that the group needs, and with automation off.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -4,8 +4,6 @@ Members step in lockstep, so a step has the same number on all of them, on every
 vouch any more for the steps since its last clean check. Their blocks stay with the requests that were in flight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

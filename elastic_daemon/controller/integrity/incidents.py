@@ -1,7 +1,5 @@
 """The history of corruption, which tells a GPU that keeps failing from a single upset and from a software bug."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import Final

@@ -4,8 +4,6 @@ An agent connects with an `Application`, is invited with the daemon's configurat
 the result equals the head's. An agent with an earlier head's ranks is invited only after `adopt_ranks`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

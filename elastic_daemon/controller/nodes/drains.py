@@ -1,7 +1,5 @@
 """Node drains: the ranks of a stopping agent leave in one departure, and restart on other GPUs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from elastic_daemon.controller import protocol as p

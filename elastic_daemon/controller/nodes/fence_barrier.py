@@ -1,14 +1,9 @@
 """The fence barrier: no rank is told to abort before every node has fenced the epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
-from typing import Generic, TypeVar
-
-ActionT = TypeVar("ActionT")
 
 
-class FenceBarrier(Generic[ActionT]):
+class FenceBarrier[ActionT]:
     """Queues actions for ranks, in order, while a node has yet to fence the epoch.
 
     A rank that receives a fence breaks its connections, and a peer that is not yet fenced could mistake the truncated

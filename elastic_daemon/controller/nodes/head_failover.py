@@ -5,8 +5,6 @@ deposed head can command nobody, whether or not it knows. They also store the co
 volume.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ changes that end by themselves, not for ranks that keep failing or have no GPU. 
 lose another node: then exactly one bad node is unready, so that only this one can be evicted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Replacement of worker nodes that have lost a GPU. A pod never gets another GPU, so it has to be evicted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

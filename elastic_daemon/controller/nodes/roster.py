@@ -4,8 +4,6 @@ The roster, `Admission` and `NodeTimeouts` form a second state machine, because 
 `Controller` can be built from their GPUs. Its input is what nodes report, and `flush` returns its output.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

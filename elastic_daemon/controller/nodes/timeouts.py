@@ -1,7 +1,5 @@
 """How long the head waits for a worker node: one that is silent, and one that has yet to find a new supervisor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -3,8 +3,6 @@
 Tokens are attributed to the replicas that `choose_replicas` selects, as on the ranks.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

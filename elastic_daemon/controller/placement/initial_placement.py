@@ -1,7 +1,5 @@
 """The placement that a new group starts with."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

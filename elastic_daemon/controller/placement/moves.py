@@ -1,7 +1,5 @@
 """Plans that change a running placement: repair after a loss, evacuation before a departure, and respread."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping
 from itertools import compress

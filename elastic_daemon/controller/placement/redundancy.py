@@ -1,7 +1,5 @@
 """The redundancy passes of a respread: enough copies of each expert, on distinct ranks and on several nodes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

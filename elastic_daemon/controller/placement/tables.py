@@ -4,8 +4,6 @@ Layers are independent, so one numpy operation makes a move in many layers at on
 together have one entry per affected layer, and no layer twice. Ranks are dense indices.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 

@@ -1,7 +1,5 @@
 """The peer-to-peer transfers that change a layer from one expert table to another."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Actions: the controller's output, which the supervisor executes. Some go to a rank unchanged."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Types shared by events and actions, and the controller snapshot for supervisor failover."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

@@ -3,8 +3,6 @@
 Rank events carry an incarnation, and an epoch where one applies, so that the controller can discard stale ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The controller's reports on recoveries, operations and health."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Handling of faults that no process exit explains: failed or stalled collectives, and failed regroups."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from elastic_daemon.controller import protocol as p

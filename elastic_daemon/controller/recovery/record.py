@@ -1,7 +1,5 @@
 """Bookkeeping for one recovery, and for streaks of faults that recoveries do not fix."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum

@@ -5,8 +5,6 @@
 The first group skips the fence, because newly started ranks are already parked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ The ranks and the front end keep running. The new controller fences all ready ra
 an unfinished operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Demand is in ranks, and includes headroom: at a demand of N, N ranks run at 80 %
 the time since the previous one, so the decisions do not depend on the sample rate. `plan --trace` replays this code.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

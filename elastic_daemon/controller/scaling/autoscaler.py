@@ -3,8 +3,6 @@
 It decides only when a sample arrives, so it has no deadlines, and does nothing while the samples stay away.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Estimates from a sample of the load how many ranks it needs, without a profile of the model or the hardware."""
 
-from __future__ import annotations
-
 from elastic_daemon.controller import protocol as p
 
 TARGET_UTILIZATION = 0.8

@@ -4,8 +4,6 @@ The KV pool is shared only within a node. The copy is an optimization: if it fai
 change, the requests move at once, and whatever has not arrived is prefilled.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Exclude and release take effect immediately. Scale and drain run one at a time: 
 ranks to join or leave, and roll back if that fails. The autoscaler's scale operations give way to an operator's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ KV blocks if those must change nodes, then the experts that only they hold. An i
 they have computed. Finally the group quiesces, and regroups without them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """The front end's handle to one API server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Requests from the front end to the zygote for a new API server. The front end has threads, so it cannot fork."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

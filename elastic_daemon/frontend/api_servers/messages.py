@@ -3,8 +3,6 @@
 A packet has a type and frames: one JSON frame, or the frames that vLLM's client and engines would exchange.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ API servers parse requests and detokenize, which is most of a front end's work, 
 crashes or hangs is replaced while the others keep serving. If none is left, the front end exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -242,7 +240,7 @@ class ApiServerPool:
         while True:
             try:
                 kind, frames = await read_packet(process.reader)
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 break
             if kind is PacketType.ADD_REQUEST:
                 request: EngineCoreRequest = self._decoder.decode(frames)

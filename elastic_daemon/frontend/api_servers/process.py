@@ -1,7 +1,5 @@
 """An API server process: it serves the HTTP connections that the front end passes to it (see `pool.py`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
@@ -125,7 +123,7 @@ class ApiServerProcess:
         while True:
             try:
                 kind, frames = await read_packet(reader)
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 os._exit(1)  # the front end has died; an exception would make uvicorn flood the log with tracebacks
             if kind is PacketType.OUTPUTS:
                 self._client.on_outputs(frames)

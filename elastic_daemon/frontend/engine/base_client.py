@@ -1,7 +1,5 @@
 """The base of both engine clients: vLLM's `AsyncMPClient` without engine management, and with request holding."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import time

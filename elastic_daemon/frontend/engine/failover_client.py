@@ -1,7 +1,5 @@
 """The front end's engine client: it routes requests to ranks, and replays them when a rank dies or drains."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import time

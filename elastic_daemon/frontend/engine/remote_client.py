@@ -1,7 +1,5 @@
 """The engine client of an API server process. It forwards requests to the front end, which has the ledger."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any

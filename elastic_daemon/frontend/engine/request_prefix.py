@@ -1,7 +1,5 @@
 """Extracts from a vLLM request everything that decides which prefix cache blocks it can share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

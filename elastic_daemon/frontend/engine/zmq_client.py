@@ -3,8 +3,6 @@
 ZMQ identities are incarnations, not ranks, so a dead process's buffered messages never pass for its replacement's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

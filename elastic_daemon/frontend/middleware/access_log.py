@@ -1,7 +1,5 @@
 """The access log: one line for each request, when it ends. It never has a query, a key or a body."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable
 from typing import Final

@@ -1,14 +1,12 @@
 """ASGI middleware that admits, holds or rejects a request, according to what its route needs."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 from starlette.datastructures import Headers, MutableHeaders
@@ -34,8 +32,6 @@ from elastic_daemon.frontend.requests.admission import (
     count_engine_requests,
     get_current_request,
 )
-
-T = TypeVar("T")
 
 IS_RESUMED = ContextVar("IS_RESUMED", default=False)
 """Whether a gateway has sent the current request with a journal."""
@@ -64,7 +60,7 @@ def read_priority(policy: RoutePolicy, headers: Headers, content: Any) -> int:
     return min(max(priority, -(1 << 63)), (1 << 63) - 1)
 
 
-def _read_field(content: Any, name: str, adapter: TypeAdapter[T], default: T) -> T:
+def _read_field[T](content: Any, name: str, adapter: TypeAdapter[T], default: T) -> T:
     """Convert a field as vLLM's request models do. They also report an invalid value."""
     if isinstance(content, dict) and name in content:
         with contextlib.suppress(ValidationError):
@@ -219,7 +215,7 @@ def _add_retry_after(send: Send) -> Send:
 def _with_parsed_body(scope: Scope, body: Body) -> Scope:
     try:
         return {**scope, PARSED_BODY_KEY: parse_json(body.join())}
-    except (ValueError, RecursionError):  # the route reports the error
+    except ValueError, RecursionError:  # the route reports the error
         return scope
 
 

@@ -1,7 +1,5 @@
 """Proxies control routes to the supervisor, and answers probes itself while the supervisor hangs or is replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

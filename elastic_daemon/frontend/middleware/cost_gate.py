@@ -1,7 +1,5 @@
 """ASGI middleware that rejects a request that is too expensive to copy or cannot be encoded, and budgets the others."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from http import HTTPStatus
 

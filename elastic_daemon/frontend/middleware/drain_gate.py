@@ -1,7 +1,5 @@
 """ASGI middleware that refuses new generation during a graceful shutdown, and counts the requests that still run."""
 
-from __future__ import annotations
-
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import unavailable

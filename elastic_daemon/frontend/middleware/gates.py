@@ -1,7 +1,5 @@
 """Assembles the gates that a request passes before it reaches vLLM's application."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Holds requests that start generation while the group is not serving."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The `http_*` metrics of vLLM's server, from which operators compute error rates."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Iterable

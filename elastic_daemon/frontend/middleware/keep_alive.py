@@ -1,7 +1,5 @@
 """`--sse-keep-alive-interval` for all streaming routes. vLLM applies it to only two, and not to held requests."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

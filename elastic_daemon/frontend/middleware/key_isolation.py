@@ -1,7 +1,5 @@
 """Gives each API key its own prefix cache. Otherwise `cached_tokens` would tell one key what another has sent."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -1,18 +1,14 @@
 """Runs the long steps of vLLM's response builders in threads, which the interpreter preempts for the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from elastic_daemon.frontend.requests.cost import TIME_SLICE_S
-
-T = TypeVar("T")
 
 SWITCH_INTERVAL_S = 0.0005
 """The event loop waits this long for the GIL after each system call. Python's 5 ms add up to seconds per token."""
@@ -20,11 +16,11 @@ SWITCH_INTERVAL_S = 0.0005
 _THREADS = ThreadPoolExecutor(4, "response-builder")
 
 
-def _submit(function: Callable[..., T], *args: Any) -> Future[T]:
+def _submit[T](function: Callable[..., T], *args: Any) -> Future[T]:
     return _THREADS.submit(contextvars.copy_context().run, function, *args)
 
 
-async def run_in_thread(function: Callable[..., T], *args: Any) -> T:
+async def run_in_thread[T](function: Callable[..., T], *args: Any) -> T:
     return await asyncio.wrap_future(_submit(function, *args))
 
 
@@ -73,9 +69,9 @@ class _Builder:
                 self._steps.throw(asyncio.CancelledError())
 
 
-async def build_stream(
-    make_chunks: Callable[[Any], AsyncIterator[T]], outputs: AsyncGenerator[Any, None], is_large: Callable[[Any], bool]
-) -> AsyncGenerator[T, None]:
+async def build_stream[T](
+    make_chunks: Callable[[Any], AsyncIterator[T]], outputs: AsyncGenerator[Any], is_large: Callable[[Any], bool]
+) -> AsyncGenerator[T]:
     """Yield the chunks of `make_chunks(outputs)`.
 
     A thread takes each large output, and each that follows a slow one: a tool parser rereads all earlier text.

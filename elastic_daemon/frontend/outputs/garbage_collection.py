@@ -1,7 +1,5 @@
 """Tunes the garbage collector of a process that handles every token."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 from collections.abc import Iterator

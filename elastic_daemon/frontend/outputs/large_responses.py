@@ -4,8 +4,6 @@ A route dumps and encodes its response in one step. It therefore gets a large re
 `CostGate` sends the body that the thread has encoded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
@@ -110,7 +108,7 @@ def _offload_chat(make_response: Method) -> Method:
     return choose
 
 
-async def _replay(*outputs: Any) -> AsyncGenerator[Any, None]:
+async def _replay(*outputs: Any) -> AsyncGenerator[Any]:
     for output in outputs:
         yield output
 
@@ -185,7 +183,7 @@ class _EncodedEvent:
         return self.text
 
 
-async def _encode_summaries(budget: RequestBudget, events: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
+async def _encode_summaries(budget: RequestBudget, events: AsyncGenerator[Any]) -> AsyncGenerator[Any]:
     """Encode in a thread the events that repeat earlier deltas."""
 
     def encode(event: Any) -> _EncodedEvent:

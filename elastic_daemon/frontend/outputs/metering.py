@@ -3,8 +3,6 @@
 The output handler serves all clients. A request's own task converts its prompt logprobs instead, in time slices.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import AsyncGenerator, Callable
@@ -64,7 +62,7 @@ class OutputMeter:
         metered.on_output, metered.unconverted = on_output, self._unconverted
         state.logprobs_processor = metered
 
-    async def deliver(self, outputs: AsyncGenerator[RequestOutput, None]) -> AsyncGenerator[RequestOutput, None]:
+    async def deliver(self, outputs: AsyncGenerator[RequestOutput]) -> AsyncGenerator[RequestOutput]:
         """Complete each output's prompt logprobs, and refund a stream's logprobs once they have been sent."""
         CURRENT_METER.set(self)  # each prompt is submitted by its own task
         try:

@@ -1,7 +1,5 @@
 """Encodes a response in many short calls. `model_dump` and `json.dumps` hold the GIL, so a thread alone is no help."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any

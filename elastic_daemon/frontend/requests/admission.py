@@ -12,8 +12,6 @@ With priority scheduling, less urgent requests do not count against a new one. I
 least urgent requests are displaced: they get a 503.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Tracks whether the group is serving, and holds new requests while it is not."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from http import HTTPStatus

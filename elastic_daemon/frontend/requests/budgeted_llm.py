@@ -1,7 +1,5 @@
 """Applies the current request's budget inside vLLM, where prompts have been processed and are about to be copied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Follows the KV blocks of requests through the ranks' prefix caches and the nodes' KV pools, for routing."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

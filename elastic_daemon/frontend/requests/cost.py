@@ -5,8 +5,6 @@ outputs, which the body does not show, are charged to a budget. CPU time depends
 instead: a request yields the event loop after each time slice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

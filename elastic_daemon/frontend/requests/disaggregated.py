@@ -4,8 +4,6 @@ The prefill server silently frees blocks once they were read or their lease has 
 request may read them, and only within the lease. All others recompute the prompt.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from http import HTTPStatus

@@ -10,17 +10,14 @@ The ledger reports each change of owner to `rank_queues.py` and `cache_tracker.p
 and each lost owner to `poison.py`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import Generic
 
 from elastic_daemon.frontend.requests import poison
 from elastic_daemon.frontend.requests.cache_tracker import CacheTracker
-from elastic_daemon.frontend.requests.ledger_entry import CachedBlocks, LedgerEntry, LoadShare, R
+from elastic_daemon.frontend.requests.ledger_entry import CachedBlocks, LedgerEntry, LoadShare
 from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
 from elastic_daemon.frontend.requests.rank_queues import RankQueues
 from elastic_daemon.frontend.requests.routing import RankLoads
@@ -44,7 +41,7 @@ class MigrationSummary:
         return self.replayed + self.restarted
 
 
-class Ledger(Generic[R]):
+class Ledger[R]:
     """All requests between admission and their last token."""
 
     def __init__(

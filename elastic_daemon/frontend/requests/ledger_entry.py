@@ -1,15 +1,12 @@
 """What the ledger knows about one request in flight. Each group of fields names the module that maintains it."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
 
-R = TypeVar("R")
 """The engine's request type, which the ledger only stores for later attempts."""
 
 TOKENS_TO_CLEAR_STRIKE = 16
@@ -59,7 +56,7 @@ class Strike(NamedTuple):
 
 
 @dataclass(slots=True)
-class LedgerEntry(Generic[R]):
+class LedgerEntry[R]:
     """One request in flight."""
 
     request_id: str

@@ -5,16 +5,13 @@ A change of the group pauses clients and prefills moved requests again. The dela
 each change would ask for the next one.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Generic
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.frontend.requests.ledger import Ledger
-from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry, R
+from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry
 
 LATENCY_WINDOW_S = 10.0
 SETTLE_S = 2.0
@@ -43,7 +40,7 @@ class RecentMean:
         return sum(bucket[1] for bucket in self._buckets) / count if count else None
 
 
-class LoadSampler(Generic[R]):
+class LoadSampler[R]:
     def __init__(self, ledger: Ledger[R], age_s: Callable[[R], float]) -> None:
         """`age_s` returns the time since a request arrived."""
         self._ledger, self._age_s = ledger, age_s

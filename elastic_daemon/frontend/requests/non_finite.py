@@ -5,8 +5,6 @@ suspended until all ranks have been checked. If they are repaired instead, it ju
 gets a strike, and is retried on another rank without cached blocks. It fails if that retry and its check end alike.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any

@@ -5,8 +5,6 @@ rank at a time, so that further crashes isolate the culprit, which is given up. 
 creates no suspects.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

@@ -11,8 +11,6 @@ block would take milliseconds for a long prompt, so a sequence has only a few do
 Keys only affect routing: a false match costs a prefill, and can never expose another request's cache.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Hashable, Mapping, Sequence

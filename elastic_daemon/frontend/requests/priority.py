@@ -1,7 +1,5 @@
 """Request priorities in the admission queue, for `--scheduling-policy priority`. As in vLLM, lower is more urgent."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import mmap

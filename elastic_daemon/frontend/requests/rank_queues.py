@@ -3,8 +3,6 @@
 Ranks report neither which requests wait nor how much prefill remains, so both are inferred from assignments and tokens.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import defaultdict
 from itertools import islice

@@ -5,8 +5,6 @@ do not report which requests are waiting; the front end infers it from batch slo
 delivered tokens. A drain also waits for capacity, because a stream that moves to a full rank would stall.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Remembers which responses ended when, so that those from a time of corruption can be named."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ A cached prefix saves prefill for the whole group, so it outweighs some load. It
 rank, and when the prefix gets more requests than its ranks' share, as a system prompt does: copying it then pays off.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Rejects requests that vLLM would accept, but that would crash an engine or harm other requests."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ matter, because parsers and token counters depend on them. Fields may only be ad
 because a stream can move to another release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Records the outputs for one prompt of a streamed request, or replays them and has the engine continue."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time
@@ -50,9 +48,7 @@ class PromptStream:
         self._choices = [_Choice() for _ in range(choices)]
         self._engine_ids: list[str] = []
 
-    async def run(
-        self, request_id: str, outputs: AsyncGenerator[RequestOutput, None]
-    ) -> AsyncGenerator[RequestOutput, None]:
+    async def run(self, request_id: str, outputs: AsyncGenerator[RequestOutput]) -> AsyncGenerator[RequestOutput]:
         """Yield the recorded outputs, and then the engine's. Only iterating over `outputs` submits the prompt."""
         journal, index = self._journal, self._index
         try:

@@ -1,7 +1,5 @@
 """vLLM's engine interface, with a journal for the streams that come through a gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

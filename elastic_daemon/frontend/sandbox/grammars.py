@@ -1,7 +1,5 @@
 """Keeps grammar libraries out of the API server: a grammar reaches a rank only after a trial in a sandbox."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy
@@ -113,7 +111,7 @@ class GrammarTrials:
 def require_trials(llm: Any, trials: GrammarTrials) -> None:
     """Replace vLLM's validation of grammars with `trials`, at the one call that all routes generate through."""
 
-    def with_trial(generate: Callable[..., AsyncGenerator[Any, None]]) -> Callable[..., AsyncGenerator[Any, None]]:
+    def with_trial(generate: Callable[..., AsyncGenerator[Any]]) -> Callable[..., AsyncGenerator[Any]]:
         def generate_with_trial(prompt: Any, sampling_params: SamplingParams, *args: Any, **kwargs: Any) -> Any:
             if sampling_params.structured_outputs is None:
                 return generate(prompt, sampling_params, *args, **kwargs)
@@ -128,8 +126,8 @@ def require_trials(llm: Any, trials: GrammarTrials) -> None:
 
 
 async def _generate_after_trial(
-    trials: GrammarTrials, params: SamplingParams, outputs: AsyncGenerator[Any, None]
-) -> AsyncGenerator[Any, None]:
+    trials: GrammarTrials, params: SamplingParams, outputs: AsyncGenerator[Any]
+) -> AsyncGenerator[Any]:
     """`outputs` reads `params` when it starts."""
     async with contextlib.aclosing(outputs):
         params.structured_outputs = await trials.validate(params.structured_outputs)

@@ -1,7 +1,5 @@
 """The jobs that an API server sends to a sandbox and their outcomes, as pickles on a private socket."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import struct

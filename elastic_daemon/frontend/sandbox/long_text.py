@@ -4,8 +4,6 @@ Tokenizing takes 150 to 200 bytes of memory per character. vLLM's own bound assu
 which allows 16 MB for a context of 128k tokens, and it has no bound for most truncated prompts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

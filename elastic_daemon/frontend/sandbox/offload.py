@@ -4,8 +4,6 @@ Rendering is everything between a validated body and token ids: chat templates, 
 media. A small text request stays in the API server, because its size bounds its cost, and it would only get slower.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -1,7 +1,5 @@
 """An API server's sandboxes. Each runs one job at a time, so ending one affects no other request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A sandbox process, which runs one job at a time. The kernel enforces the limits, so they cover native code too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """Runs a request's job in a sandbox, with errors that vLLM's routes turn into 400 and 503."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

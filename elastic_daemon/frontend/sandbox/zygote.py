@@ -3,8 +3,6 @@
 Each sandbox comes with a status socket. The zygote sends its wait status there, and kills it if the other end closes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import gc

@@ -1,7 +1,5 @@
 """Non-blocking messaging on the SOCK_SEQPACKET links between the shim, the master process and supervisors."""
 
-from __future__ import annotations
-
 import socket
 
 from elastic_daemon.wire.codec import encode

@@ -5,8 +5,6 @@ and keep serving meanwhile. The master process does little, so that little can f
 supervisor, and the supervisor's notifications to systemd, which accepts them from one process only.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os
@@ -28,7 +26,7 @@ from elastic_daemon.head.master.signal_pipe import SignalPipe
 from elastic_daemon.head.master.upgrade import HandoffState, Successor
 from elastic_daemon.node.kv_pool.directory import PoolDirectory
 from elastic_daemon.node.processes.exit_status import describe_returncode, log_child_event
-from elastic_daemon.node.processes.fork import CONTROL_SIGNALS, ForkedProcess, block_control_signals, fork
+from elastic_daemon.node.processes.fork import CONTROL_SIGNALS, Closable, ForkedProcess, block_control_signals, fork
 from elastic_daemon.node.processes.launcher import ZygoteHandle, ZygoteProcess, become_subreaper, reap_orphans
 from elastic_daemon.node.processes.startup import disable_core_dumps
 from elastic_daemon.node.runtime.directory import RuntimeDir, RuntimePaths
@@ -231,7 +229,11 @@ class Master:
         self._cancel_upgrade()
         master_end, supervisor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with master_end, supervisor_end, block_control_signals():
-            masters_own = (master_end, self._signals, *(() if self._shim is None else (self._shim,)))
+            masters_own: tuple[Closable, ...] = (
+                master_end,
+                self._signals,
+                *(() if self._shim is None else (self._shim,)),
+            )
             process = fork("supervisor", partial(self._supervise, supervisor_end), close=masters_own, run_atexit=True)
             self._link = socket.socket(fileno=master_end.detach())
         return process

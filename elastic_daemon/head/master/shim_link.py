@@ -1,7 +1,5 @@
 """The master process's connection to the systemd shim, which is a new process after every service restart."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """Signals as readable events, for the loops of the master process and the systemd shim."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterable

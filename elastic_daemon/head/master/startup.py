@@ -1,7 +1,5 @@
 """Acquires what the master process owns: the runtime directory, the ports, and the programs to keep running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from elastic_daemon.api.listeners import bind_listener

@@ -5,8 +5,6 @@ shim reconnects to the master process and requests a supervisor with the current
 the daemon, and if either of the two processes dies, so does the other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

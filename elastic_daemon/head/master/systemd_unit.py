@@ -1,7 +1,5 @@
 """Queries the systemd unit that this process runs in, through `systemctl`, which needs no privileges for that."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -112,6 +110,6 @@ def _systemctl(*args: str) -> list[str] | None:
             text=True,
             timeout=SYSTEMCTL_TIMEOUT_S,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return output.splitlines()

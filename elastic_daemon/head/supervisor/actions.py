@@ -1,7 +1,5 @@
 """Executes the controller's actions, in order."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Adds to each `corruption_detected` event the responses that it affects, which only the front end knows."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The supervisor's connections to agents. It feeds the roster, and executes what admission and timeouts decide."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The control loop: it passes events and the time to the controller, and the controller's actions to an executor."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

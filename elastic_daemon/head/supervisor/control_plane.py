@@ -1,7 +1,5 @@
 """The supervisor as the control routes see it: its health, and what operators can ask of it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import asdict, replace

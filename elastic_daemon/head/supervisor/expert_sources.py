@@ -1,7 +1,5 @@
 """Tells the nodes which sources of experts a repair may need: their host copies, and the checkpoint."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Decides whether a new supervisor can take over running processes, by the protocol fingerprint and the settings."""
 
-from __future__ import annotations
-
 from elastic_daemon.head.master.upgrade import HandoffState
 from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot, load_snapshot
 from elastic_daemon.node.runtime import shared_memory

@@ -1,7 +1,5 @@
 """The supervisor's side of the control connection to the front end."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

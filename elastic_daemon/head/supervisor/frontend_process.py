@@ -1,7 +1,5 @@
 """Forks, kills and reaps the front end through the head node's zygote."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The head's own `Node`: how the supervisor owns it, and which GPUs and ranks the settings give it."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Between supervisors they pass through the master's shared memory. The first supervisor fills that from disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The supervisor's HTTP servers: always on its Unix socket, and on the public port while no front end accepts there."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

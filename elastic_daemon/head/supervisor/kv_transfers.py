@@ -1,7 +1,5 @@
 """Connects the two nodes of a transfer of KV blocks. The blocks go directly between them."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

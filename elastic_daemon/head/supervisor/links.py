@@ -1,7 +1,5 @@
 """Builds the supervisor's connections to the other processes. Each depends only on those that precede it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The supervisor's side of its connection to the master process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

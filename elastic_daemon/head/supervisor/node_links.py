@@ -1,7 +1,5 @@
 """Sends commands to nodes. The head node's link is a method call, and a worker node's is its agent's connection."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Handles the reports of nodes, which are the same for the head node and for worker nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import assert_never

@@ -1,7 +1,5 @@
 """Copies the heartbeat pages of worker nodes for the head node's watchdog."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Saves what must outlive a supervisor: its snapshot, the state files, and the copy on the worker nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from elastic_daemon.concurrency import run_in_daemon_thread

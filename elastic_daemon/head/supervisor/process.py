@@ -3,8 +3,6 @@
 The listening socket, the runtime directory and the zygote belong to the master process, so that they outlive it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

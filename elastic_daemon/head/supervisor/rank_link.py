@@ -1,7 +1,5 @@
 """The supervisor's side of the control connections to the ranks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any

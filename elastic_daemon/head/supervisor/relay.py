@@ -4,8 +4,6 @@ This shares the control loop's thread, so it forwards whatever has arrived in on
 do work for every token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

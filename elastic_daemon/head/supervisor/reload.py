@@ -1,7 +1,5 @@
 """SIGHUP handling: reloading the settings, and telling a reload request from a closing terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The store through which ranks build each epoch's groups. It runs in the supervisor, so it survives any rank."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

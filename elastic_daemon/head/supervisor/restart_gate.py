@@ -1,7 +1,5 @@
 """Holds the inference requests that reach the supervisor while the front end restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import resource

@@ -1,7 +1,5 @@
 """Configures the model in the zygote and derives the controller's policy from it and the settings."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, replace
 

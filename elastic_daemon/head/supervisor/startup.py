@@ -1,7 +1,5 @@
 """The slow steps before the controller exists: configuration, the election, and the wait for other processes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection

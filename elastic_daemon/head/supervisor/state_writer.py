@@ -1,7 +1,5 @@
 """Persists the target size and the barred GPUs across restarts of the daemon."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 A request is a type byte and its arguments. Integers are in the machine's byte order, and a string follows its length.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Sequence
@@ -64,7 +62,7 @@ class KeyValueStore:
             if await client.read(1 + len(MAGIC)) == bytes([Query.VALIDATE]) + MAGIC:
                 while True:
                     client.send(await self._answer(Query(ord(await client.read(1))), client))
-        except (OSError, EOFError, ValueError, KeyError, struct.error):
+        except OSError, EOFError, ValueError, KeyError, struct.error:
             pass
         finally:
             self._cancel_wait(client)

@@ -4,8 +4,6 @@ A snapshot passes between releases in both directions: to the successor of a liv
 fork of the master process, which still runs the old code.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from functools import cache

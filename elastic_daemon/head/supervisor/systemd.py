@@ -1,7 +1,5 @@
 """Reports the supervisor's status and the liveness of its control loop to systemd and the master process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

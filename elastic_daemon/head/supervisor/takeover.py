@@ -1,7 +1,5 @@
 """Supervisor failover: the snapshot that a new supervisor starts from."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import dataclass
 

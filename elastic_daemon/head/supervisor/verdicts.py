@@ -1,7 +1,5 @@
 """Validates the verdicts of the nodes' watchdogs, and passes them to the controller."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -11,8 +11,6 @@ that as reliably as BLAKE3 in a seventh of the time. The first digest covers the
 second covers their checksums, which a GPU computes in microseconds, where a CPU needs a millisecond for a digest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

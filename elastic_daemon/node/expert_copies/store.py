@@ -4,8 +4,6 @@ The kernel cannot reclaim tmpfs pages: it swaps, or kills a rank. Most copies ar
 the same memory that this rank needs to restart. Each node decides by itself, because it cannot wait for the head node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

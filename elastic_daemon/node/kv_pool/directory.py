@@ -5,8 +5,6 @@ directory to a descriptor of its owner, the master process or the agent, so nobo
 after a cleanup job. The owner also locks it, which tells the next daemon whether it is a leftover.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

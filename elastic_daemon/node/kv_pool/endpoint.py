@@ -4,8 +4,6 @@ The blocks take a connection of their own between the two nodes, like collective
 outputs and the fences. Each end runs in a thread, which holds the GIL only between system calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -3,8 +3,6 @@
 It is the target of a symbolic link, which is created atomically with its content, and needs no space on a full tmpfs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Decides which block of a segment gives up its slot. Pure: no I/O and no clock."""
 
-from __future__ import annotations
-
 import heapq
 from collections import OrderedDict
 from dataclasses import dataclass, field

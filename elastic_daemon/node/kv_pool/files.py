@@ -5,8 +5,6 @@ each file open, and the pool's directory has only links to its descriptors. It k
 rank takes one by renaming its link, so neither has to send the other a request.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

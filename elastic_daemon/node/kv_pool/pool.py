@@ -1,7 +1,5 @@
 """A rank's access to the pool: `Pool` in the scheduler keeps the index, and `ShardIO` in each worker moves bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

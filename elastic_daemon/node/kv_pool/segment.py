@@ -10,8 +10,6 @@ Nothing is locked, and no guarantee depends on the order in which writes become 
 The file is read and written with system calls, never mapped, so truncating it cannot raise SIGBUS in any process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

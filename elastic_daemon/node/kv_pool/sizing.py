@@ -3,8 +3,6 @@
 The kernel cannot reclaim a segment, and a running rank never shrinks its own, so everything else is reserved first.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

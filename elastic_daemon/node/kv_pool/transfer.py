@@ -5,8 +5,6 @@ follow from the start of their sequences. Each is usable once it has arrived, so
 saves part of the prefill.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -3,8 +3,6 @@
 Such a process sends heartbeats from its event loop. Nothing else would reveal a loop that is stuck, as in a parser.
 """
 
-from __future__ import annotations
-
 from watchdog.system.observer_clock import ObserverClock
 
 HANG_TIMEOUT_S = 60.0

@@ -5,8 +5,6 @@ context. Linux releases a thread's robust mutexes before that (`mm_release`). So
 life, and a watcher thread blocks on it. The constants below are those of glibc and musl.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

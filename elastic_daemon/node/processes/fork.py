@@ -1,7 +1,5 @@
 """Forks that run a function and exit, so that no call returns in two processes."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

@@ -3,8 +3,6 @@
 Sources are read into memory but not imported: some modules initialize CUDA on import, which would break later forks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib

@@ -1,7 +1,5 @@
 """Starts the zygote with the right environment, and provides handles to it and to the processes that it forks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes
@@ -16,7 +14,7 @@ import sys
 import sysconfig
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import structlog
 
@@ -44,7 +42,6 @@ from watchdog.system.runtime_dir import can_create_dir
 
 log = structlog.get_logger(__name__)
 
-ReplyT = TypeVar("ReplyT")
 FROM_ZYGOTE = Decoder[FromZygote](FromZygote)
 
 CHILD_ENV_DEFAULTS = {
@@ -271,7 +268,7 @@ class ZygoteClient:
                 if isinstance(reply := await self._receive(), ChildList) and reply.token == token:
                     return reply
 
-    async def call(self, request: ToZygote, reply_type: type[ReplyT]) -> ReplyT:
+    async def call[ReplyT](self, request: ToZygote, reply_type: type[ReplyT]) -> ReplyT:
         """Send a request and return the reply.
 
         Raise the ConfigError or StartError that the zygote reports, or ControlClosed if it has exited.

@@ -1,7 +1,5 @@
 """A child that is a fork with an event loop, which sends heartbeats through shared memory."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

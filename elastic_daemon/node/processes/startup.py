@@ -4,8 +4,6 @@ A crashing process looks hung until it starts to exit, and clients wait meanwhil
 everything slower, such as core dumps and library signal handlers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import faulthandler
@@ -95,7 +93,7 @@ class SigtermGrace:
         try:
             read_fd, write_fd = os.pipe()
             threading.Thread(target=self._watch_signals, args=(read_fd,), name="sigterm-grace", daemon=True).start()
-        except (OSError, RuntimeError):  # out of descriptors or threads: any SIGTERM kills the rank
+        except OSError, RuntimeError:  # out of descriptors or threads: any SIGTERM kills the rank
             return
         os.set_blocking(write_fd, False)
         signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)

@@ -5,8 +5,6 @@ file descriptor of the master process (/proc/PID/fd/N), which also keeps its fil
 directory is put behind that descriptor, with symlinks to the open files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -5,8 +5,6 @@ forwards partial data, which a peer could mistake for the result of its collecti
 message is sent, so no rank accepts a step that finishes after the first abort.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ Any directory can be the runtime directory, even one that holds a user's work. A
 and location identify it as a daemon's, and startup fails if a foreign file has a reserved name.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -206,7 +204,7 @@ def is_listening(path: str) -> bool:
         client.setblocking(False)
         try:
             client.connect(path)
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return False
         except OSError:  # the listener is busy, uses another socket type, or denies access
             return True

@@ -1,7 +1,5 @@
 """The names of a daemon's history in the state directory. `elastic-daemon bundle` reads it when the daemon is down."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Removes the files that killed ranks leave in the runtime directory."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

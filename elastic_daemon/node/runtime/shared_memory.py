@@ -3,8 +3,6 @@
 Forks share them directly. Another program attaches by passing the inherited `fd` to the constructor.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from typing import Final

@@ -4,8 +4,6 @@ Files are replaced atomically. A corrupt file is logged and moved aside, because
 serving.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket
@@ -14,15 +12,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
 from elastic_daemon.node.runtime.rank_files import try_unlink
 from elastic_daemon.settings.schema import AutoscaleMode, Settings
 from watchdog.policy.state import move_corrupt_file, write_atomically
-
-T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -31,7 +27,7 @@ BARRED_FILE_NAME = "barred-gpus.json"
 TARGET_FILE_NAME = "target.json"
 
 
-def load_state(path: Path, log_prefix: str, parse: Callable[[Mapping[str, Any]], T]) -> T | None:
+def load_state[T](path: Path, log_prefix: str, parse: Callable[[Mapping[str, Any]], T]) -> T | None:
     """Return the parsed file, or None if it is missing, unreadable or corrupt.
 
     `parse` rejects the content by raising ValueError, KeyError, TypeError or AttributeError.

@@ -4,8 +4,6 @@ A driver call may never return, so a child process lists the GPUs under a deadli
 simulated, and only the watchdog sees them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

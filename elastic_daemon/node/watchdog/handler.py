@@ -1,7 +1,5 @@
 """A node's end of the watchdog protocol (docs/watchdog.md): it answers queries, and passes reports on."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Iterable, Mapping

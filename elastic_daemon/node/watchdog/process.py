@@ -1,7 +1,5 @@
 """Supervision of the watchdog process, whose heartbeat is any change of its status file."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -20,7 +18,6 @@ from elastic_daemon.telemetry.events import EventLog
 from watchdog.errors import NotRunning
 from watchdog.status import STATUS_STALE_S, read_status, status_path
 from watchdog.system.child import Child, Exited, Hung, NotStarted, RestartPolicy, Started
-from watchdog.system.threads import disable_blocking_vfork
 
 POLL_INTERVAL_S = 0.25
 STOP_TIMEOUT_S = 2.0
@@ -130,7 +127,6 @@ class WatchdogProcess:
         return stamp is not None
 
     def _spawn(self) -> subprocess.Popen[bytes]:
-        disable_blocking_vfork()
         return subprocess.Popen(self._command, stdin=subprocess.DEVNULL, start_new_session=True)
 
     async def _poll_child(self, has_heartbeat: bool) -> None:

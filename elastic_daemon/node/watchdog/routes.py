@@ -3,8 +3,6 @@
 A verdict can remove ranks, so these routes exist only on the Unix socket, whose directory is private.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

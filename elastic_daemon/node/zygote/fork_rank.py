@@ -1,7 +1,5 @@
 """Fork a rank: its engine core and TP workers, each with its own GPU and vLLM config."""
 
-from __future__ import annotations
-
 import os
 import socket
 from functools import partial

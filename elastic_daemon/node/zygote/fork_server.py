@@ -4,8 +4,6 @@ Children die with the zygote (parent-death signal). An exited child stays a zomb
 reaping, so that a watched pid is never reused.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Import vLLM in the zygote, in an order that leaves CUDA usable for its forks."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -7,8 +7,6 @@ own socket, to request replacements for its API servers.
 The zygote dies with the master process (parent-death signal).
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

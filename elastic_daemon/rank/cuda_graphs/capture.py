@@ -1,7 +1,5 @@
 """Capturing and destroying CUDA graphs while a rank serves."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ NCCL requires that a collective is in a graph on all ranks or on none. Ranks the
 that they agree on before each step, a schedule that counts steps, and a vote of all shards after each capture.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import time

@@ -3,12 +3,10 @@
 All ranks of a group count the same steps, so they decide alike without communicating.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Container, Hashable, Sequence
 from enum import Enum, auto
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 STEPS_BEFORE_CAPTURE = 1
 """Eager steps of each size before its capture. After a fault, clients get a token first, and many sizes occur only
@@ -28,9 +26,6 @@ class BatchDescriptor(Hashable, Protocol):
     def num_tokens(self) -> int: ...
 
 
-BatchT = TypeVar("BatchT", bound=BatchDescriptor)
-
-
 class GraphAction(Enum):
     FALLBACK = auto()
     REPLAY = auto()
@@ -46,7 +41,9 @@ class CaptureSchedule:
         self._failures: Counter[Hashable] = Counter()
         self._padding: defaultdict[Hashable, float] = defaultdict(float)
 
-    def choose_padded_size(self, sizes: Sequence[BatchT], captured: Container[BatchT]) -> BatchT:
+    def choose_padded_size[BatchT: BatchDescriptor](
+        self, sizes: Sequence[BatchT], captured: Container[BatchT]
+    ) -> BatchT:
         """Return the size at which to run a step of `sizes[0]`. The other sizes can hold it, in ascending order.
 
         The step is padded to the next captured size, or to one that serves all sizes up to the next power of two.

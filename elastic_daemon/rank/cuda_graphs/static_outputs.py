@@ -4,8 +4,6 @@ A graph reads its inputs from the addresses that they had during capture. That w
 and for attention, which writes into memory that a graph allocated. But a MoE layer returns a new tensor each time.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

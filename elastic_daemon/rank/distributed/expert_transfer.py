@@ -3,8 +3,6 @@
 A rank may send and receive gigabytes for one layer, and vLLM gives all memory that a step leaves free to the KV cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 

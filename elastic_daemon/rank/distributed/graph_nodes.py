@@ -5,8 +5,6 @@ steps of a large model have hundreds of them. The host cannot change a launched 
 can disable its device-updatable nodes (CU_LAUNCH_ATTRIBUTE_DEVICE_UPDATABLE_KERNEL_NODE in the CUDA driver API).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

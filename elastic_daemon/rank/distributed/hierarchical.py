@@ -4,8 +4,6 @@ Every rank has one proxy on each other node. The proxy shares the rank's rows wi
 of the node's results for those rows. On its own node, a rank is its own proxy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """The process group for CPU tensors: all collectives of CPU ranks, and the engines' state sync on any device."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta

@@ -1,24 +1,19 @@
 """Runs blocking calls that cannot be cancelled in a thread, so that a fence can abandon them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from elastic_daemon.errors import PeerLost
 
 ABORT_POLL_INTERVAL_S = 0.05  # delays only an abort; a result wakes the caller immediately
-
-T = TypeVar("T")
 
 
 def always_false() -> bool:
     return False
 
 
-def run_interruptible(fn: Callable[[], T], is_aborted: Callable[[], bool], thread_name: str) -> T:
+def run_interruptible[T](fn: Callable[[], T], is_aborted: Callable[[], bool], thread_name: str) -> T:
     """Run `fn` in a thread and return its result, or raise its exception.
 
     Raise PeerLost once `is_aborted()` is true. A late result or exception is discarded.
@@ -28,7 +23,7 @@ def run_interruptible(fn: Callable[[], T], is_aborted: Callable[[], bool], threa
     return wait_interruptible(run_in_thread(fn, thread_name), is_aborted)
 
 
-def run_in_thread(fn: Callable[[], T], thread_name: str) -> Future[T]:
+def run_in_thread[T](fn: Callable[[], T], thread_name: str) -> Future[T]:
     """Run `fn` in a daemon thread, which does not delay process exit."""
 
     def run(future: Future[T]) -> None:
@@ -44,7 +39,7 @@ def run_in_thread(fn: Callable[[], T], thread_name: str) -> Future[T]:
     return future
 
 
-def wait_interruptible(future: Future[T], is_aborted: Callable[[], bool]) -> T:
+def wait_interruptible[T](future: Future[T], is_aborted: Callable[[], bool]) -> T:
     """Return the future's result, or raise PeerLost once `is_aborted()` is true."""
     try:
         while True:

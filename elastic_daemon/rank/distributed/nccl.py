@@ -6,8 +6,6 @@ group is marked as aborted before its kernels are stopped, and that mark is chec
 rest of the abort runs in the background (`nccl_lifecycle.py`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ the table, which shift when a GPU disappears or appears. So a rank that starts o
 itself: every GPU keeps its original index, and a lost GPU gets a placeholder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

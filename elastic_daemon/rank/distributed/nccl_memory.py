@@ -1,7 +1,5 @@
 """Waits until a GPU has enough free memory for a new NCCL communicator, which allocates outside torch's cache."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

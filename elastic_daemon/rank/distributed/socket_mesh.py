@@ -5,8 +5,6 @@ wake-ups dominate their latency. The calling thread therefore sends and receives
 interrupt it at any time with `shutdown`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

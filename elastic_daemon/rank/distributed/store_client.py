@@ -1,7 +1,5 @@
 """A rank's client of the rendezvous store, which runs in the supervisor and exits with it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -85,6 +83,6 @@ def _is_broken(store: Store, is_aborted: Callable[[], bool]) -> bool:
             probe()
         else:
             wait_interruptible(future, is_aborted)
-    except (RuntimeError, PeerLost):
+    except RuntimeError, PeerLost:
         return True
     return False

@@ -3,8 +3,6 @@
 After a loss, a survivor admits many long contexts at once, and holds the GIL for as long as it hashes them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from hashlib import sha256

@@ -4,8 +4,6 @@ The main thread steps, or is parked and follows instructions. The control thread
 can interrupt the main thread anywhere, even inside a collective. vLLM's input thread keeps queueing requests meanwhile.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Background work of a serving rank: moving experts between ranks, and copying them to host memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Applies the decisions of `fair_share` to vLLM's scheduler."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -7,13 +7,11 @@ That alone would not share the token budget, because a group whose sequences end
 share. Groups that have started therefore take turns with the requests that have not.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 SHARE: Final = 1 / 8
 
@@ -28,15 +26,12 @@ class Schedulable(Protocol):
     def num_tokens(self) -> int: ...
 
 
-S = TypeVar("S", bound=Schedulable)
-
-
 class Room(NamedTuple):
     slots: int
     blocks: int
 
 
-class Plan(NamedTuple, Generic[S]):
+class Plan[S: Schedulable](NamedTuple):
     running: list[S]
     """The running requests, with those to preempt first at the end."""
     surplus: set[str]
@@ -46,7 +41,7 @@ class Plan(NamedTuple, Generic[S]):
 
 
 @dataclass
-class FairShare(Generic[S]):
+class FairShare[S: Schedulable]:
     """A rank's groups, and whose turn it is. A lower `priority` is more urgent."""
 
     max_seqs: int

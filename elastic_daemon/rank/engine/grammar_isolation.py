@@ -3,15 +3,13 @@
 Every grammar here has passed a trial in the front end, which bounds its compilation and its first steps.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable
 from concurrent.futures import Executor, Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from vllm.v1.request import Request
@@ -24,8 +22,6 @@ from elastic_daemon.vllm_compat.requests.request_group import get_group
 from watchdog.system.threads import CallerRunsExecutor
 
 MAX_CONCURRENT_GRAMMARS = 16
-
-T = TypeVar("T")
 
 
 def _get_owner(request: Request) -> str:
@@ -42,7 +38,7 @@ class GrammarStepBudget:
     def is_exhausted(self, owner: str) -> bool:
         return self._spent_s.get(owner, 0.0) > RANK_STALL_S
 
-    def run(self, owner: str, function: Callable[..., T], *args: Any) -> T:
+    def run[T](self, owner: str, function: Callable[..., T], *args: Any) -> T:
         started = time.thread_time()
         result = function(*args)
         self._spent_s[owner] += time.thread_time() - started

@@ -4,8 +4,6 @@ Each token of a new request is decoded, hashed and copied under the GIL, even if
 long contexts of a whole rank arrive at once, and would stall the running requests of every rank for as long.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A rank's connection for its outputs to the front end."""
 
-from __future__ import annotations
-
 import threading
 import uuid
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Ranks step together, so one rank's long prefill step is a pause in every stream 
 measured step time, because the cost of a token depends on the model, the device and the token's position.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

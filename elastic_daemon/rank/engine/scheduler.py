@@ -1,7 +1,5 @@
 """vLLM's schedulers, extended to roll back aborted steps and to resume migrated requests."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

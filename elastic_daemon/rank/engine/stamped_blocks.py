@@ -3,8 +3,6 @@
 Evicting at the loss would lengthen the pause, and take the blocks from requests in flight that restart from the cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ A resumed request keeps the backend that the front end chose. Its output is repl
 compilation threads, because thousands of tokens take seconds, during which the main thread would appear hung.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

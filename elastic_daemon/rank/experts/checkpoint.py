@@ -5,8 +5,6 @@ During the initial load, vLLM looks up the slot of each expert that it encounter
 moment is recorded. To reload one expert later, those tensors are passed to the model's `load_weights` again.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ The format depends on the kernel, and no collective checks it: ranks that differ
 description is hashed into the rank's `Layout`, so rewording it would keep upgraded ranks from joining older ones.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -5,8 +5,6 @@ never waits for the device, which would stall its peers too, for seconds in tota
 and writes the files, and then wakes the main thread, even an idle one, for the next batch.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -1,7 +1,5 @@
 """Loads a rank's target and draft models at startup, with the experts of its planned local expert map."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Hooks into vLLM's weight loaders that place experts in arbitrary slots and share activation scales."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import defaultdict

@@ -5,8 +5,6 @@ up in a table, and redundant slots. So layers are always built with both (`elast
 that do not implement `MixtureOfExperts` get a generic implementation.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ every step, including a dummy step, is followed by a move. A layer's weights and
 expert maps are correct whenever a fence arrives.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Loads missing experts during a repair: from a host copy if there is a valid one, otherwise from the checkpoint."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Loads go through the model's `load_weights` and vLLM's post-processing on a scra
 in their own layouts (packed on CPU, shuffled or rescaled on GPUs). `load_plans.py` has faster paths for most formats.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import hashlib
@@ -14,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import wait
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 import torch
 from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
@@ -48,7 +45,6 @@ from elastic_daemon.rank.integrity.weights import WeightChecker
 SCRATCH_BYTES = 256 << 20  # of experts that are loaded at once: weights and KV cache leave little GPU memory
 VERIFY_READ_TIMEOUT_S = 20.0  # to read one such batch while serving
 
-T = TypeVar("T")
 
 ScratchLoadFn = Callable[[RoutedExperts, Mapping[int, int]], None]  # fills a scratch layer, given expert -> row
 
@@ -185,7 +181,7 @@ class ExpertSlots:
             written |= {target: self.fill(target, weights) for target, weights in self._read(batch).items()}
         return sum(written[target] for targets in by_layer.values() for target in targets)
 
-    def with_progress(self, items: Iterable[T]) -> Iterator[T]:
+    def with_progress[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield `items`, calling `on_progress` before each."""
         for item in items:
             self.on_progress()

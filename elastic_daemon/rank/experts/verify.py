@@ -7,8 +7,6 @@ expert's state and each path transfers all of it. So one expert of each kind of 
 give the same output, also when its rank has another position in the group.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 import traceback

@@ -3,8 +3,6 @@
 No warm-up covers all kernels: a request may need a new one on a single rank, whose peers then wait for seconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import pkgutil

@@ -14,8 +14,6 @@ Events cannot be part of a CUDA graph. With full graphs, `cuda_graphs/schedule.p
 one, and the first of them is timed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic_ns

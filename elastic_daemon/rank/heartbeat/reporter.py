@@ -4,8 +4,6 @@ Except for NCCL errors, only the main thread writes the page, because it is the 
 beats while it waits for a request, a collective or an instruction.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap
@@ -13,7 +11,7 @@ import queue
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 import structlog
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
@@ -39,8 +37,6 @@ NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM)
 RECOUNT_REQUESTS_PER_STEP = 8  # amortized
 MAX_DUMMY_STEPS_IN_FLIGHT = 1  # as with real steps, so that the other ranks do not wait for this rank's CPU
 
-T = TypeVar("T")
-
 
 class NullHeartbeatPage:
     """A `HeartbeatWriter` that writes nothing, for a process without a page."""
@@ -61,7 +57,7 @@ class NullHeartbeatPage:
     def close(self) -> None: ...
 
 
-HeartbeatPage: TypeAlias = HeartbeatWriter | NullHeartbeatPage
+type HeartbeatPage = HeartbeatWriter | NullHeartbeatPage
 
 
 def open_heartbeat_page(
@@ -89,7 +85,7 @@ def _is_out_of_space(error: BaseException) -> bool:
     return isinstance(error.__cause__, OSError) and error.__cause__.errno in NO_SPACE_ERRNOS
 
 
-def get_with_heartbeat(
+def get_with_heartbeat[T](
     source: queue.Queue[T] | queue.SimpleQueue[T], beat: Callable[[], None], run_idle: Callable[[], bool] = bool
 ) -> T:
     """Wait for the next item of a queue, calling `beat` regularly.
@@ -107,7 +103,7 @@ def get_with_heartbeat(
             beat()
 
 
-class HeartbeatQueue(queue.Queue[T]):
+class HeartbeatQueue[T](queue.Queue[T]):
     """A queue that beats while its reader waits, because vLLM's idle loop blocks in `get` without a timeout."""
 
     def __init__(self, beat: Callable[[], None], run_idle: Callable[[], bool] = bool) -> None:

@@ -3,8 +3,6 @@
 Reading those weights costs more than the rest of a start. Forks of one zygote load the same files with the same code.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the requests of a step whose logits are NaN or infinite. The scheduler ends them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any

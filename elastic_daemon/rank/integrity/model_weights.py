@@ -5,8 +5,6 @@ derived weights and rotary caches in buffers and attributes. Scratch memory and 
 raise false alarms, so of these only tensors with the name of a constant count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

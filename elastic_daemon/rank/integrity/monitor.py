@@ -1,7 +1,5 @@
 """Schedules the integrity checks of a rank's shards, confirms their findings, and reports to the supervisor."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence

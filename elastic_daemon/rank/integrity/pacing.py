@@ -4,8 +4,6 @@ Ranks step in lockstep, so the group pays for a check unless all run theirs afte
 therefore allowed one interval before it is due: when it is due on one rank, the others join in ahead of time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import median_low

@@ -1,7 +1,5 @@
 """Reads a result of the device without making the host wait."""
 
-from __future__ import annotations
-
 import torch
 
 from elastic_daemon.vllm_compat.devices import is_accelerator

@@ -1,7 +1,5 @@
 """Reference checksums of tensors, which are split into pieces that take little time and scratch memory to read."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

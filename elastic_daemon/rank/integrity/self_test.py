@@ -1,7 +1,5 @@
 """Proves at startup that the integrity checks work on this device, with this model's weights and kernels."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Keeps KV blocks that may hold corrupted values from being read again. The scheduler decides, and workers zero."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 import torch

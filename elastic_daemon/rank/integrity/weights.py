@@ -1,7 +1,5 @@
 """Compares the weights of a process with their reference checksums, a few pieces at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """vLLM's LoRA managers, changed to load adapters from memory and to leave MoE layers unadapted."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ An expert's LoRA weights would have to move with it between slots, ranks and hos
 separately, in the expert order of a fixed group. So MoE layers are never adapted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 

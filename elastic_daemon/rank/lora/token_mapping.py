@@ -4,8 +4,6 @@ With sequence parallelism, an MoE layer's router and shared experts get only one
 `prompt_logprobs` and `echo`, the LM head gets prompt tokens instead of the sampled ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ An adapter is trained against a checkpoint. While loading that checkpoint, vLLM 
 others into two places, and has several names for some layers. It does none of this for adapters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The executor and worker of a tensor-parallel rank's engine core, which mirror their calls to the TP workers."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence

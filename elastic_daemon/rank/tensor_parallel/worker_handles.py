@@ -7,8 +7,6 @@ A core and its TP workers exit together: a closed socket signals the other side'
 exited, which decides whether its GPU or its requests become suspects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle
@@ -257,5 +255,5 @@ def iter_messages(connection: Connection) -> Iterator[Any]:
     while True:
         try:
             yield connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return

@@ -3,8 +3,6 @@
 The main thread executes commands in order. A second thread receives them, and interrupts collectives.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Cleanup of the model state and KV blocks that an aborted step leaves behind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

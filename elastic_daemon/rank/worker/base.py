@@ -1,7 +1,5 @@
 """Device-independent mixins for vLLM's workers and model runners, which let them leave and join groups."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -4,8 +4,6 @@ vLLM rewrites its index in place, and names temporary files by pid, which repeat
 second rank also loads what the first has compiled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import time

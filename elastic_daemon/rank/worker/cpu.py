@@ -1,7 +1,5 @@
 """The worker of a CPU rank."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The worker of a GPU rank, for model runners V1 and V2."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks the layers of a GPU rank's model for `VLLM_BATCH_INVARIANT=1`, and selects their invariant code paths."""
 
-from __future__ import annotations
-
 import structlog
 import torch
 from vllm import envs

@@ -1,7 +1,5 @@
 """vLLM's model runner V2 with a changing group and expert placement. It requires Triton."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Adapts the speculators of model runner V2 to groups and expert placements that change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

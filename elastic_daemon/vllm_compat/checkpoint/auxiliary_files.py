@@ -3,8 +3,6 @@
 Every new process, on every node, reads these files again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import os
@@ -14,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import TypeVar
 
 import structlog
 from tenacity import BaseRetrying, RetryCallState, Retrying, retry_if_exception, wait_exponential
@@ -27,7 +24,6 @@ log = structlog.get_logger(__name__)
 
 MAX_RETRY_DELAY_S = 2.0
 
-RetryingT = TypeVar("RetryingT", bound=BaseRetrying)
 
 PATH_FLAGS = ("hf_config_path", "tokenizer", "generation_config", "reasoning_parser_plugin")
 """`tool_parser_plugin` is absent because only the zygote imports it. Ranks import the reasoning plugin again."""
@@ -56,7 +52,7 @@ class AuxiliaryFiles:
                 )
 
 
-def retry_forever(
+def retry_forever[RetryingT: BaseRetrying](
     retrying_type: type[RetryingT], event: str, is_retryable: Callable[[BaseException], bool]
 ) -> RetryingT:
     """Return a retry policy for a new front end that waits for its files. It logs `event` once per distinct reason.

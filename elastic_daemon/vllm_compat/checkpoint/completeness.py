@@ -3,8 +3,6 @@
 Otherwise each rank would discover an interrupted download on its own, minutes later for a large model, and retry.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Collection, Iterable

@@ -7,8 +7,6 @@ If the Hub is down at startup, the daemon serves the cached commit. Setting `HF_
 would replace the repository name with a local directory, which other nodes would not recognize as the same model.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os
@@ -17,7 +15,7 @@ from argparse import Namespace
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 from huggingface_hub import HfApi, constants, get_cached_repo_tree, try_to_load_from_cache
@@ -50,7 +48,6 @@ from watchdog.system.runtime_dir import can_create_dir
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 DOWNLOAD_ATTEMPTS: Final = 3
 DOWNLOAD_RETRY_DELAY_S: Final = 2.0
@@ -72,7 +69,7 @@ class HubSource:
         return cache / repo_folder_name(repo_id=self.repository, repo_type="model")
 
 
-def download_with_retry(
+def download_with_retry[T](
     source: HubSource, fetch: Callable[[], T], stall_timeout_s: float, on_progress: Callable[[DownloadProgress], None]
 ) -> T:
     """Run `fetch` in a fork, because huggingface_hub starts threads and may block forever.

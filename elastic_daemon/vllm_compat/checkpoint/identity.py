@@ -5,8 +5,6 @@ checkpoints produce wrong output without any error. So the identity is recorded 
 (a restarted rank, a repair, a verification, a new front end) compares against it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from argparse import Namespace

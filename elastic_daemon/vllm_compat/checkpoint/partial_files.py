@@ -3,8 +3,6 @@
 huggingface_hub gives each attempt a file of its own, so it neither resumes nor removes them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

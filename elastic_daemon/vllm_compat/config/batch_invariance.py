@@ -1,7 +1,5 @@
 """Configure `VLLM_BATCH_INVARIANT=1`, so that a token's result depends on neither the batch nor the group."""
 
-from __future__ import annotations
-
 import structlog
 from vllm import envs
 from vllm.config import VllmConfig

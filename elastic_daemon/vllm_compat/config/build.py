@@ -1,7 +1,5 @@
 """Turn vLLM flags into the validated configuration that ranks and the front end share."""
 
-from __future__ import annotations
-
 import io
 import logging
 import math
@@ -13,7 +11,7 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 import torch
@@ -67,7 +65,6 @@ from elastic_daemon.vllm_compat.versions import V0_35, check_version, check_vers
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 CPU_KV_CACHE_BYTES = 256 << 20
 """The default for a CPU rank. vLLM's own default would give each rank most of the node's memory."""
@@ -297,7 +294,7 @@ def inspect_models_in_fork() -> Iterator[None]:
     """
     failures: list[Exception] = []
 
-    def inspect(fn: Callable[[], T]) -> T:
+    def inspect[T](fn: Callable[[], T]) -> T:
         try:
             return run_in_fork(partial(_run_and_classify_errors, fn), "inspects the model")
         except (OSError, RuntimeError, StartError) as error:
@@ -312,7 +309,7 @@ def inspect_models_in_fork() -> Iterator[None]:
             raise StartError(f"vLLM could not inspect the model: {summarize_error(failures[0])}") from failures[0]
 
 
-def _run_and_classify_errors(fn: Callable[[], T]) -> T:
+def _run_and_classify_errors[T](fn: Callable[[], T]) -> T:
     """Classify errors inside the fork, because their causes are lost in pickling."""
     try:
         return fn()

@@ -6,8 +6,6 @@ include MoE layers contain the group's collectives, so they are captured again i
 it must suit every group that the rank may be part of.
 """
 
-from __future__ import annotations
-
 import os
 
 from vllm.config import CompilationConfig, CompilationMode, CUDAGraphMode, VllmConfig

@@ -3,8 +3,6 @@
 `settings/vllm_flags.py` handles the flags that can be judged by their value alone.
 """
 
-from __future__ import annotations
-
 import os
 from argparse import Namespace
 from collections.abc import Mapping

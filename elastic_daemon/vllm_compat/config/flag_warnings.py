@@ -1,7 +1,5 @@
 """Log the vLLM flags that the daemon overrides, ignores, or accepts only with `--experimental`."""
 
-from __future__ import annotations
-
 import structlog
 
 from elastic_daemon.errors import ConfigError

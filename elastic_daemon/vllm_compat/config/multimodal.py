@@ -4,8 +4,6 @@ With a single engine, vLLM sends an image once and only its hash afterwards, whi
 each request carries its own data, and only the API servers cache it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager

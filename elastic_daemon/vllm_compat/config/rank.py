@@ -1,7 +1,5 @@
 """Derive one rank's `VllmConfig`, and list the values that must be equal on all ranks."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib

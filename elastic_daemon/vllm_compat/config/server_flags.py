@@ -1,7 +1,5 @@
 """Validate the API server's flags before any rank loads, rather than minutes later when the front end starts."""
 
-from __future__ import annotations
-
 import importlib
 from argparse import Namespace
 from collections.abc import Collection

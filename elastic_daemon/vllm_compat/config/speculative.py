@@ -1,7 +1,5 @@
 """Check and adjust speculative decoding, so that draft tokens can be rolled back after a loss."""
 
-from __future__ import annotations
-
 import copy
 import os
 from argparse import Namespace

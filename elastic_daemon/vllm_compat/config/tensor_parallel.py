@@ -1,7 +1,5 @@
 """Adjust the flags for tensor parallelism, and refuse models and features that are untested with it."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from vllm.config import ModelConfig, PassConfig, VllmConfig

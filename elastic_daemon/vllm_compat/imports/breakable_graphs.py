@@ -4,8 +4,6 @@ vLLM decides at import time whether a layer can break a capture, from a variable
 The zygote imports those layers before any model is known.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ platform without kernels. Its config serves only the front end. Each agent build
 flags, and the front end takes whatever depends on the GPU type from the ranks' ready responses.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Lets vLLM and torch start on a node that has lost a GPU. Nothing changes while all GPUs respond."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable

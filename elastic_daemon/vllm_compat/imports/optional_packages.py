@@ -4,8 +4,6 @@ vLLM requires them, and pip may select their CUDA builds next to a CPU build of 
 transformers and vLLM import whichever is installed.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Copies whole KV cache blocks to and from host memory, with a fixed number of kernels for any number of layers."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ transit, so the connector must report each transfer's completion and be able to 
 - NixlConnector (`nixl.py`), which pulls blocks from a prefill server.
 """
 
-from __future__ import annotations
-
 import uuid
 from argparse import Namespace
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """vLLM's OffloadingConnector, extended to cancel its transfers when a step is aborted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

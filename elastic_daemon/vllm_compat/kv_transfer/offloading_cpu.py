@@ -1,7 +1,5 @@
 """KV cache offloading for CPU ranks that have no KV pool. vLLM implements the copies only for GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

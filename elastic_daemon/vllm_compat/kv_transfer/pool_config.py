@@ -1,7 +1,5 @@
 """Decides whether a configuration can use the KV pool, and adds the pool's connector to a rank's config."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Sequence

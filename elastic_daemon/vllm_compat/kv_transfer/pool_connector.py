@@ -1,7 +1,5 @@
 """The offloading connector on the KV pool, from which a rank loads the blocks of the requests that it takes over."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from typing import Any, Final, cast

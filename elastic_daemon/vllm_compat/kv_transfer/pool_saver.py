@@ -1,7 +1,5 @@
 """Stores the blocks of running requests in the KV pool, as soon as the steps that filled them have completed."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -73,7 +71,7 @@ class BlockSaver:
         """Return how many tokens of the requests that use the pool are stored, and how many are computed."""
         users = [progress for progress in self._progress.values() if progress.due_at > self._min_tokens]
         computed = [progress.request.num_computed_tokens for progress in users]
-        return sum(map(min, (progress.stored_tokens for progress in users), computed)), sum(computed)
+        return sum(map(min, (progress.stored_tokens for progress in users), computed, strict=True)), sum(computed)
 
     def on_step_scheduled(self, num_scheduled_tokens: Mapping[str, int]) -> None:
         due = []

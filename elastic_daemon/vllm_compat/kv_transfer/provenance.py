@@ -1,7 +1,5 @@
 """Applies `controller/doubted_steps.py` to a rank's requests, for every cache that holds their blocks."""
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 from vllm.v1.request import Request

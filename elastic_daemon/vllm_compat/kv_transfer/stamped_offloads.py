@@ -1,7 +1,5 @@
 """Stamps the blocks that vLLM offloads to host memory, and keeps doubted ones from new requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any

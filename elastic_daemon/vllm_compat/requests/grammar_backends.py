@@ -4,8 +4,6 @@ vLLM lets a backend read the vocabulary on its first request. With 130,000 token
 ranks would wait, even during a recovery, and the watchdog would exclude this one. Backends are therefore built early.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """Tells a rank which engine requests belong to one HTTP request, in `SamplingParams.extra_args`."""
 
-from __future__ import annotations
-
 from vllm.sampling_params import SamplingParams
 
 GROUP_KEY = "elastic_group"

@@ -5,8 +5,6 @@ penalties, grammars, seeds and token budgets. They travel in `SamplingParams.ext
 the scheduler and every worker unchanged.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 from typing import Any

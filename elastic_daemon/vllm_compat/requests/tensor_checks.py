@@ -4,8 +4,6 @@ A NaN in the KV cache outlives its request. Attention kernels mask the rest of a
 next request to use that block silently gets corrupt output.
 """
 
-from __future__ import annotations
-
 import torch
 
 MAX_ABS_VALUE = 1e15

@@ -1,7 +1,5 @@
 """Disaggregated prefill between stock vLLM and the daemon, in both roles, while either side loses processes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

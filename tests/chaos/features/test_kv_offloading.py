@@ -1,7 +1,5 @@
 """With KV cache offloading, every token stays correct when ranks die and steps are aborted."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

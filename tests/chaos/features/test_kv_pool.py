@@ -1,7 +1,5 @@
 """Long requests resume from the KV pool with the tokens of an undisturbed run, and the pool leaves nothing behind."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

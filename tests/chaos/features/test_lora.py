@@ -1,7 +1,5 @@
 """LoRA streams keep their adapter when ranks die, restart, join and leave."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Requests with images, video and audio match stock vLLM through kills. Run them with `make test-multimodal`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import functools

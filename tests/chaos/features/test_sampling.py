@@ -1,7 +1,5 @@
 """Streams with sampling state survive a kill: seeds, penalties, grammars and prompt logprobs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

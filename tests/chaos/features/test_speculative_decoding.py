@@ -1,7 +1,5 @@
 """Speculative decoding: a rank loss changes no token, and the draft model's experts are restored too."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Corrupt the ranks of a real daemon, and check what it reports and how it recovers."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from typing import Any

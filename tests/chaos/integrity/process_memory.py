@@ -1,7 +1,5 @@
 """Change a rank's weights from outside, without its cooperation."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Weights change in a running rank. The daemon names and repairs them, and keeps nothing computed from them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

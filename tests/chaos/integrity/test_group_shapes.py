@@ -1,7 +1,5 @@
 """Changed weights in groups that need their own daemon: without a spare rank, with moving experts, with TP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

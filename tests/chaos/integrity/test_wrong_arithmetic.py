@@ -1,7 +1,5 @@
 """A rank's MoE kernel computes wrong results from intact weights."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

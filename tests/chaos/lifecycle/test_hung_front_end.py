@@ -1,7 +1,5 @@
 """A front end whose process is alive but unresponsive."""
 
-from __future__ import annotations
-
 import os
 import signal
 

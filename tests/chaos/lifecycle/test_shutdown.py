@@ -1,7 +1,5 @@
 """Shutdown under load: running requests complete, and those that exceed the timeout fail with a counted error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

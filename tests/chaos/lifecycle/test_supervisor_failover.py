@@ -1,7 +1,5 @@
 """Supervisor failover under load: ranks, weights and streams survive, and no client may notice."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The supervisor stalls in the middle of a recovery. That time must not count against any rank."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

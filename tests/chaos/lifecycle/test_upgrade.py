@@ -1,7 +1,5 @@
 """Live upgrade under load: a new supervisor takes over, and ranks, weights and requests survive."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

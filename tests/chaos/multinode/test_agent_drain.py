@@ -1,7 +1,5 @@
 """A stopping agent is drained, and a worker that has lost a GPU is evicted. Neither costs a request."""
 
-from __future__ import annotations
-
 import contextlib
 
 import httpx

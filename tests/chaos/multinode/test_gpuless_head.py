@@ -4,8 +4,6 @@ To run the head on vLLM's CUDA build, set HEAD_PYTHON to the interpreter of an e
 `cuda-previous`, which has the vLLM version of the CPU build.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

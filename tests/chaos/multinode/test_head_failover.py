@@ -1,7 +1,5 @@
 """Ranks outlive their head: another head adopts them, with or without an election."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

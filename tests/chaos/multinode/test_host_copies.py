@@ -1,7 +1,5 @@
 """Expert copies in the host memory of worker nodes, with a head node that has no ranks."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Integrity checks on a worker node, which gets the setting from the head, and what an operator sees of them."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """In a planned move to another node, the KV blocks go first, and the requests continue without a prefill."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 

@@ -1,7 +1,5 @@
 """LoRA adapters on worker nodes, with a head that has no ranks."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import socket

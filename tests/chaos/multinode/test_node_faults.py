@@ -1,7 +1,5 @@
 """Two nodes in network namespaces, under load: failover, a slow link, a partition and a power failure."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """When a GPU falls off the bus, the driver makes all other GPUs of its node request a reboot."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

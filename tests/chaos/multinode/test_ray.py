@@ -1,7 +1,5 @@
 """`serve --agents ray` on a real Ray cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

@@ -1,7 +1,5 @@
 """The group follows the load through a kill, frees what it retires, and yields to an operator."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

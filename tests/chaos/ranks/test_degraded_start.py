@@ -1,7 +1,5 @@
 """A GPU is lost during startup: the other ranks serve, and the missing one starts as soon as it can."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A rank dies at each boundary of an expert rearrangement, and no half-moved expert is ever used."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When no rank is left for longer than the hold timeout, each API route reports the error in its own format."""
 
-from __future__ import annotations
-
 import asyncio
 
 import anthropic

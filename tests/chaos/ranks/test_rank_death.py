@@ -1,7 +1,5 @@
 """Ranks are killed under load, and no client may notice."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Faults that recur after every regroup must not loop forever: either a rank or a request is given up."""
 
-from __future__ import annotations
-
 import json
 import re
 import resource

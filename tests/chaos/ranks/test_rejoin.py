@@ -1,7 +1,5 @@
 """A lost rank rejoins under load, and no client may notice."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

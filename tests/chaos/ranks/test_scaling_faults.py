@@ -1,7 +1,5 @@
 """Faults during scale operations, and long sequences of operations and losses. Clients must not notice."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tensor-parallel ranks under faults that leave processes alive, or that interrupt another operation."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Supervisor failover must not depend on storage that may hang: the state directory, or Python modules."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Failures around the daemon: its log reader exits, its log disk is full, or its checkpoint is replaced."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

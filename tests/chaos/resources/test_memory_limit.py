@@ -1,7 +1,5 @@
 """Host expert copies in a memory-limited container, with a model whose experts use most of that memory."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A fault occurs while the node is short of a resource: disk space, processes, file descriptors or the checkpoint."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """The model's files or the runtime directory disappear while the daemon serves, and then return."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

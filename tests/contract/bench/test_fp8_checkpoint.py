@@ -1,7 +1,5 @@
 """The generated FP8 checkpoint has the names, dtypes, shapes and ignored layers that vLLM's loader expects."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

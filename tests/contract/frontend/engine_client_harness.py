@@ -1,7 +1,5 @@
 """The engine client, connected to fake engines."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from dataclasses import MISSING, dataclass, field, fields

@@ -1,7 +1,5 @@
 """The rank side of vLLM's ZMQ protocol, for tests of the engine client."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import accumulate, chain
 from pathlib import Path

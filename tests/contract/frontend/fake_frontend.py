@@ -1,7 +1,5 @@
 """A stand-in for the parts of the front end that receive outputs and fail requests."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace

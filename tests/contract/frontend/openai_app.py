@@ -1,7 +1,5 @@
 """Builds the front end's application without an engine."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """Prepares a front end as a fork of the zygote does, and prints the side effects on the process as JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging.config

@@ -1,7 +1,5 @@
 """Starts a standby front end."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The API server pool and the API servers' engine clients, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

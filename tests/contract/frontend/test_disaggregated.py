@@ -1,7 +1,5 @@
 """Validation of `kv_transfer_params`, and which requests may read remote blocks."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import Any

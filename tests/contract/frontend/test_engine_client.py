@@ -1,7 +1,5 @@
 """The engine client over real sockets: what each rank receives, and which of its outputs are delivered."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

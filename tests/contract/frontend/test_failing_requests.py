@@ -1,7 +1,5 @@
 """Failing requests in vLLM's output processor: their clients get the error, and no state is left behind."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The assembled gates over HTTP, in front of a fake application: routes, holds, keep-alives and displacement."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The front end with fake ranks that report non-finite logits: what ranks, the supervisor and clients get."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

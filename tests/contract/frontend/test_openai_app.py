@@ -1,7 +1,5 @@
 """The served application has exactly the listed routes, whether or not they are in its OpenAPI document."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import logging

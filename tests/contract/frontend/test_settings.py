@@ -1,7 +1,5 @@
 """The front end applies reloaded settings and certificates, and then acknowledges them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

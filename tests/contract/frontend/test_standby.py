@@ -1,7 +1,5 @@
 """The front end of a standby head without a GPU, forked from a real zygote. The test is its supervisor and its rank."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

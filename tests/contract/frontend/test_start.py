@@ -1,7 +1,5 @@
 """Side effects of a front end's startup, between its fork and its first request."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

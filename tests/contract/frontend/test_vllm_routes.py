@@ -1,7 +1,5 @@
 """Each route of vLLM is served, or listed here with a reason, so that a new one fails these tests."""
 
-from __future__ import annotations
-
 import ast
 import functools
 from pathlib import Path

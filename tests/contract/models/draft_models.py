@@ -3,8 +3,6 @@
 `python -m tests.contract.models.draft_models METHOD DIRECTORY` writes what the method needs and prints its flags.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -3,8 +3,6 @@
 python -m tests.contract.models.ernie_vl DIRECTORY
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

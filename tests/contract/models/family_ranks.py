@@ -5,8 +5,6 @@ half of its experts, reloaded them from the checkpoint and serves alone. On CPU 
 imported once. CUDA does not work in a fork.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import json

@@ -3,8 +3,6 @@
 `python -m tests.contract.models.multimodal FAMILY DIRECTORY` writes one and prints stock vLLM's output for it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The prompts for the models in `multimodal.py`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from bench.lib.multimodal import audio_part, image_part, text_part, video_part

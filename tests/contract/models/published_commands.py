@@ -4,8 +4,6 @@ The flags are those of the sources, plus the ones that Dynamo's operator adds fo
 directories and shell variables have concrete values here.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

@@ -5,8 +5,6 @@ The values come from https://github.com/ai-dynamo/aiconfigurator (aic-core/src/a
 and Qwen's FP8 checkpoints are quantized like Qwen3-235B-A22B-FP8. Lists of unquantized modules are written as patterns.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The GPU memory that each published command needs, computed as `elastic-daemon plan` does."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path

@@ -6,8 +6,6 @@ dimensions of the hidden state are a one-hot encoding of the token that no layer
 experts and the next token. The logprobs of all other tokens depend on everything that the layers compute.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import sys

@@ -1,7 +1,5 @@
 """A tiny Step-3.5 checkpoint, written by hand because transformers lacks the model. Its experts are stacked."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from pathlib import Path

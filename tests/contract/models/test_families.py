@@ -1,7 +1,5 @@
 """For each model family, a rank that reloaded lost experts matches stock vLLM, or the model is refused."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Published commands use the number of GPUs that they are published for, and their models fit."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.controller.placement import minimum_ranks

@@ -1,7 +1,5 @@
 """The default token budget of a step, and the MoE workspace that it needs."""
 
-from __future__ import annotations
-
 from math import prod
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The bundled model: shape of the checkpoint, the data it was trained on, and held-out accuracy."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

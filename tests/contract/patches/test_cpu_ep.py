@@ -1,7 +1,5 @@
 """The two CPU functions that are replaced for expert parallelism, compared with slow references."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

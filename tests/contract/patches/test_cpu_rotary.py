@@ -1,7 +1,5 @@
 """Rotary embeddings on CPU rotate each head by its token's position, for every layout of the queries."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from vllm.config import CompilationConfig, VllmConfig, set_current_vllm_config

@@ -1,7 +1,5 @@
 """Compares the outputs of ranks with stock vLLM's."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.contract.rank.tensor_parallel.tp_ranks import Outputs

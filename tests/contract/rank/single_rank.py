@@ -7,8 +7,6 @@ It prints one JSON object:
 - `late`: how many vLLM modules it imported despite preloading, and whether it replaced kernels again.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Which errors are blamed on the GPU. The messages are those of CUDA and torch."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

@@ -1,7 +1,5 @@
 """The device probe, on CPU."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A rank's control thread applies new settings, and exits on an invalid message."""
 
-from __future__ import annotations
-
 import os
 import queue
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A single rank runs like plain vLLM if it stays alone, and is ready for a peer if the group may grow."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An in-process fake of NIXL. A read copies memory when the test lets it complete."""
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import random

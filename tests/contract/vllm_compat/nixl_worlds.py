@@ -1,7 +1,5 @@
 """Simulated prefill and decode ranks that exchange KV blocks through the NIXL connector."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """A simulated rank that offloads KV blocks to host memory."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole

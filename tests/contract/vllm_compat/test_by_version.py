@@ -1,7 +1,5 @@
 """The adapters for newer vLLM versions, as far as they can be tested without those versions installed."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json

@@ -1,7 +1,5 @@
 """The completeness check covers exactly the files that vLLM's loader reads."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

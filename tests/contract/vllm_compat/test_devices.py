@@ -1,7 +1,5 @@
 """vLLM's behavior when a rank selects its GPU by UUID."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from types import SimpleNamespace

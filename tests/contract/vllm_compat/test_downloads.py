@@ -1,7 +1,5 @@
 """A download continues while data arrives, and is retried when it stalls or fails."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Which packages may import vLLM and each other."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

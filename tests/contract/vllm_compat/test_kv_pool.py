@@ -1,7 +1,5 @@
 """vLLM's scheduler and offloading connector on the KV pool. `World` checks every KV cache entry that a step reads."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Remote KV blocks stay correct while steps are aborted and prefill servers die. NIXL itself is faked."""
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

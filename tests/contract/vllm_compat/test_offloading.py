@@ -1,7 +1,5 @@
 """Offloaded KV blocks stay correct across aborted steps, and unsafe connectors are refused."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every private vLLM symbol that the daemon relies on. docs/contributing.md describes how to add a vLLM version."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from elastic_daemon.patches import CATALOG

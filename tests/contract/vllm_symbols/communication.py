@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: groups and collectives."""
 
-from __future__ import annotations
-
 from elastic_daemon.vllm_compat.versions import V0_35
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 

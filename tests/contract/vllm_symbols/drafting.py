@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: speculative decoding."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from elastic_daemon.vllm_compat.versions import V0_35

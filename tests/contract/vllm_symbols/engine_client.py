@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: the front end's side of the engines."""
 
-from __future__ import annotations
-
 from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, stats_renamed
 

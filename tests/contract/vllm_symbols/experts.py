@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: expert layers and the loading of their weights."""
 
-from __future__ import annotations
-
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _MOE = "vllm.model_executor.layers.fused_moe"

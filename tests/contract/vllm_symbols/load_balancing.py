@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: load balancing of experts."""
 
-from __future__ import annotations
-
 from tests.contract.vllm_symbols.relied_on import ReliedOn
 
 _EPLB = "vllm.distributed.eplb"

@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: Hub downloads."""
 
-from __future__ import annotations
-
 from tests.contract.vllm_symbols.relied_on import ReliedOn
 
 _REPOSITORIES = "vllm.transformers_utils.repo_utils"

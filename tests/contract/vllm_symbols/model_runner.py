@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: workers and model runners."""
 
-from __future__ import annotations
-
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, until_0_32
 

@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: vLLM's connector that offloads blocks of the KV cache."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36

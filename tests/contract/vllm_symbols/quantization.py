@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: quantized expert layers."""
 
-from __future__ import annotations
-
 from tests.contract.vllm_symbols.relied_on import ReliedOn
 
 _MOE = "vllm.model_executor.layers.fused_moe"

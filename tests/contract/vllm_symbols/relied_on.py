@@ -1,7 +1,5 @@
 """The record of a vLLM symbol that the daemon relies on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: vLLM's connector that reads blocks of other servers by NIXL."""
 
-from __future__ import annotations
-
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
 
 _NIXL = "vllm.distributed.kv_transfer.kv_connector.v1.nixl"

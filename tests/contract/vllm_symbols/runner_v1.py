@@ -1,7 +1,5 @@
 """vLLM symbols that the daemon relies on: model runner V1, which CPU ranks use too."""
 
-from __future__ import annotations
-
 from tests.contract.vllm_symbols.relied_on import ReliedOn
 
 _WORKER = "vllm.v1.worker"

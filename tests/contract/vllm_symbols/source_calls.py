@@ -1,7 +1,5 @@
 """Finds calls in vLLM's source."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

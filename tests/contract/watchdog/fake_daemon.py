@@ -1,7 +1,5 @@
 """A fake daemon on a Unix socket, and helpers that run a real watchdog against simulated GPUs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -14,12 +12,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.documents import ROOT
 from watchdog.simulator import Simulator, create
-
-T = TypeVar("T")
 
 QUICK_SIGNALS = """
 version = 1
@@ -197,7 +193,7 @@ class Watchdog:
         return [line for line in lines if line["event"] == name]
 
 
-def until(condition: Callable[[], T], description: str, timeout_s: float, explain: Callable[[], str] = str) -> T:
+def until[T](condition: Callable[[], T], description: str, timeout_s: float, explain: Callable[[], str] = str) -> T:
     """Wait until the condition is true, and return its value."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):

@@ -4,8 +4,6 @@ MODE `idle` runs an idle loop. `decode` runs two collectives per step, with WORK
 synchronize through counters in a shared file, and send heartbeats while waiting, as real ranks do.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

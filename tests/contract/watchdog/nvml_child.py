@@ -4,8 +4,6 @@ Each request is one line with Python source as a JSON string, and each response 
 In the source, `n` is pynvml and `gpu(i)` returns a handle. Names persist between requests.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """`elastic-watchdog` with shorter delays for tests: isolation ends after 3 s, and the init check runs every 5 s."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from watchdog import cli

@@ -1,7 +1,5 @@
 """GPU discovery at startup, with the real pynvml and the simulated driver."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The real watchdog with the daemon's real routes: GPU fitness, the allow list, quarantine and release."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """A driver that works for the processes that have it open, but not for new ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.contract.watchdog.fake_daemon import until, watching_quickly

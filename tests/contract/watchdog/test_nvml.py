@@ -1,7 +1,5 @@
 """The whole watchdog, from the real pynvml and the simulated driver to the daemon's routes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

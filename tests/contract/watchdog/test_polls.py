@@ -1,7 +1,5 @@
 """Verdicts from the real poller's output, with the simulated driver and simulated time."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """WatchdogProcess with a real watchdog: start, heartbeat, hang, crash and the exit of its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

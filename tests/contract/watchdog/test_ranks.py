@@ -1,7 +1,5 @@
 """The watchdog with real processes that write heartbeats: the verdicts when one stops, slows down or dies."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Reading GPUs through pynvml when some queries are unsupported or fail."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Every signal of `signals.toml`, from the simulated driver through the real pynvml to its verdict."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

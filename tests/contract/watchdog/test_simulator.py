@@ -1,7 +1,5 @@
 """Tests the simulated driver's response to each call and each fault, through unmodified pynvml."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the simulated driver's events, in child processes that wait for them with pynvml."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests the simulator's state file under concurrent use, and the build of its libraries."""
 
-from __future__ import annotations
-
 import fcntl
 import mmap
 import os

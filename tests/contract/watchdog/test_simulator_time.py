@@ -1,7 +1,5 @@
 """Tests the simulated faults that depend on time: hanging and slow calls, and flapping or replaced GPUs."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

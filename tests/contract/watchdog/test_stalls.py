@@ -1,7 +1,5 @@
 """Which GPUs are blamed when the whole driver is slow or stalls, or when one GPU hangs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import timedelta

@@ -3,8 +3,6 @@
 The tests share one daemon and run in order; the last one stops it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """API keys and the admin key, on a real socket, with and without a front end."""
 
-from __future__ import annotations
-
 import http.client
 import subprocess
 import sys

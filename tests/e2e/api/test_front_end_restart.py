@@ -1,7 +1,5 @@
 """Requests that arrive while the front end restarts, over mutual TLS. The tests share a daemon and run in order."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """`/readyz` fails exactly while a full queue would refuse a request."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A full queue and an outage, with priorities and two API servers. The tests share a daemon and run in order."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Logprobs that the drill and the accuracy benchmark recompute afterwards match those of the original streams."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

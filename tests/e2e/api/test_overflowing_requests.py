@@ -1,7 +1,5 @@
 """A model with intact weights, in which one token makes the logits NaN. Only requests with that token may fail."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """The HTTP API of the bundled model on four ranks, with default settings."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A daemon configured from a file: mutual TLS, limits, file permissions, reload and certificate renewal."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The commands in the manual work against a real daemon."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

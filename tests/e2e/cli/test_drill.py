@@ -1,7 +1,5 @@
 """A new user's first command: `drill` with no daemon running."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

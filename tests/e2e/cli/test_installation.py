@@ -1,7 +1,5 @@
 """Installations and systems that differ from a development checkout."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

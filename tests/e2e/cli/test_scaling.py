@@ -1,7 +1,5 @@
 """Scale, drain, exclude and release are invisible to clients, and the target size survives a restart."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """User errors at startup: one error line, the documented exit status, and no leftover process."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

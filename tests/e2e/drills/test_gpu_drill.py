@@ -1,7 +1,5 @@
 """Run the GPU drill on CPU ranks. This tests the script and proves nothing about GPUs."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

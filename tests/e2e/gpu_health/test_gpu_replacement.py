@@ -1,7 +1,5 @@
 """What happens to a rank whose GPU fails: replacement, spare GPUs, quarantine, barring and release."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A hung rank keeps its sockets open, so its peers wait for it until the watchdog gets it excluded."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

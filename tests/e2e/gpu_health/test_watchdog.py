@@ -3,8 +3,6 @@
 The tests share one daemon with seven ranks and run in order. Five of them lose one rank each.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

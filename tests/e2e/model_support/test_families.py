@@ -1,7 +1,5 @@
 """Other model families and expert placements produce the same tokens as stock vLLM on one rank."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A model given by its hub id needs the hub only for the first start."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tensor-parallel ranks produce the tokens of a single process, also when one of their processes or GPUs fails."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The tests share one deployment and run in order; the last one stops the agent.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

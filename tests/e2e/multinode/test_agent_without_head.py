@@ -1,7 +1,5 @@
 """Signals to an agent whose head node is unreachable."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

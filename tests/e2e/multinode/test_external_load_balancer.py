@@ -1,7 +1,5 @@
 """vLLM's external load balancer modes: every port on which vLLM would serve responds, and requests survive faults."""
 
-from __future__ import annotations
-
 import copy
 import os
 import signal

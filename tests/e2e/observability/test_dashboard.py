@@ -3,8 +3,6 @@
 To regenerate the screenshots in the docs, run this file with ELASTIC_SCREENSHOTS=docs/images.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

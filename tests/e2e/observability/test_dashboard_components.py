@@ -1,7 +1,5 @@
 """Individual dashboard components in Chromium, mostly with synthetic data."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """OTLP traces and Prometheus metrics of requests that survive the loss of their rank."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -4,8 +4,6 @@ The tests share one daemon and run in order: it is started, paused, loses its fr
 and is stopped.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

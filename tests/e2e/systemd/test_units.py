@@ -3,8 +3,6 @@
 The tests share one container and run in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

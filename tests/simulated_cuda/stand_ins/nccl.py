@@ -4,8 +4,6 @@ A collective with a lost peer raises nothing. It waits until the group is aborte
 output. Unlike on a GPU, the host waits in the collective itself, and not at its next synchronization.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Streams, events, memory statistics and driver calls of a device that finishes all work as it is queued."""
 
-from __future__ import annotations
-
 import ctypes
 import enum
 import functools

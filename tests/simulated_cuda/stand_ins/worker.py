@@ -1,7 +1,5 @@
 """Replaces `elastic_daemon/rank/worker/cpu.py`: the daemon's GPU worker, on top of vLLM's CPU worker."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

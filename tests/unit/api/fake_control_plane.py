@@ -1,7 +1,5 @@
 """A fake supervisor with a real controller and operation tracker, and simulated ranks. Only `tick` advances time."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs an ASGI app in a real server with the daemon's HTTP protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Requests to the operator routes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import httpx

@@ -1,7 +1,5 @@
 """The supervisor's probes and read-only routes, and the classification of control paths."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import AsyncIterator

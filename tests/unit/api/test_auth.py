@@ -1,7 +1,5 @@
 """Authorization for each combination of listen address, key, method, Origin and Host."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

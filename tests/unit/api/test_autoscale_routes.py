@@ -1,7 +1,5 @@
 """`/autoscale`, with a real controller and simulated ranks."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.api.paths import is_control_path, needs_admin

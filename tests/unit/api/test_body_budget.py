@@ -1,7 +1,5 @@
 """The memory budget of request bodies, with clients that send, stall and disconnect on command."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The dashboard's static files: headers, markup, size, accessibility and self-containment."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Route policies, and the request id and error format of responses from outside vLLM's application."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 from starlette.responses import JSONResponse

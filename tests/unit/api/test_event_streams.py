@@ -1,7 +1,5 @@
 """/events as a stream: backlog, multiple and slow readers, and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Request size limits, timeouts and TLS of the HTTP servers, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

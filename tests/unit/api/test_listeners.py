@@ -1,7 +1,5 @@
 """Binding the public socket, its error messages, and behavior when file descriptors run out."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

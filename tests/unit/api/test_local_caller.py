@@ -1,7 +1,5 @@
 """Without an admin key, only a direct caller of the daemon's user or root gets admin routes. All sockets are real."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """A request with an `Upgrade` header is handled exactly like the same request without it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """The OpenAPI document covers all control routes, and fuzzing it causes no server error."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, cast

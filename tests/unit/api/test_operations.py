@@ -1,7 +1,5 @@
 """OperationTracker: submitting operations, waiting with a timeout, and keeping reports."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The operator routes, with a real controller and simulated ranks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

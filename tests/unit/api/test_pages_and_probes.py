@@ -1,7 +1,5 @@
 """The middleware in front of authentication: CORS headers on errors, and path aliases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import httpx

@@ -1,7 +1,5 @@
 """`elastic-daemon events` prints the error and exits if the daemon rejects its request."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Renewed certificate files are reported once, and only after they have settled."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Closing TLS connections, with both asyncio (the supervisor) and uvloop (the front end)."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import socket

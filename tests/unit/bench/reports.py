@@ -1,7 +1,5 @@
 """Helpers for checking benchmark reports."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 from bench.lib.report import Report, render_report

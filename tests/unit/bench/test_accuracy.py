@@ -1,7 +1,5 @@
 """The targets of bench.accuracy."""
 
-from __future__ import annotations
-
 from bench.accuracy import STOCK_LABEL, AccuracyReport
 
 EXACT = [-1.0, -2.0]

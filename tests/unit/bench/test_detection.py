@@ -1,7 +1,5 @@
 """The trial plan and the report of bench.detection."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """The evaluation of events, token arrivals and process statistics in bench.elasticity."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

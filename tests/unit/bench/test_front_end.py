@@ -1,7 +1,5 @@
 """The report of bench.front_end."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.front_end.benchmark import CpuCost, FrontendReport

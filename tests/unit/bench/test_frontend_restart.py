@@ -1,7 +1,5 @@
 """The report and the retry loop of bench.frontend_restart."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

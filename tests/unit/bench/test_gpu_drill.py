@@ -1,7 +1,5 @@
 """The GPU drill's flags, budget, result files and log evaluation, without a GPU or a daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

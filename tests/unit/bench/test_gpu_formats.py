@@ -1,7 +1,5 @@
 """How bench.gpu.formats runs its child processes and compares their outputs."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How the GPU drill finds changed tokens, classifies near-ties and resumes streams."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.gpu_drill.resume import compare_resumed, is_resumable

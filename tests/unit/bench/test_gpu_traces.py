@@ -1,7 +1,5 @@
 """Capturing and summarizing GPU traces."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The arithmetic and the guards of `make test-kubernetes`."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

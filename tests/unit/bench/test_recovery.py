@@ -1,7 +1,5 @@
 """The kill plan and the report of bench.recovery."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

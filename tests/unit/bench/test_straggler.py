@@ -1,7 +1,5 @@
 """The straggler benchmark and the straggler part of the GPU drill."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

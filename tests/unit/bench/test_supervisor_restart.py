@@ -1,7 +1,5 @@
 """The report of bench.supervisor_restart."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.supervisor_restart import FailoverReport, is_failover_complete

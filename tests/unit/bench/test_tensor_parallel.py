@@ -1,7 +1,5 @@
 """The report of bench.tensor_parallel."""
 
-from __future__ import annotations
-
 from bench.tensor_parallel import TensorParallelReport, Trial
 from tests.unit.bench.reports import render
 

@@ -1,7 +1,5 @@
 """A node's store of host copies, as an agent uses it. Watermarks are tested with the supervisor's eviction."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

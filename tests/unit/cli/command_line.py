@@ -1,7 +1,5 @@
 """Helpers that run commands against a real HTTP server with a fake control plane."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

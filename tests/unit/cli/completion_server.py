@@ -1,7 +1,5 @@
 """A server that streams scripted completions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Factories for fake drill stream results."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`autoscale`, and what `scale` and `status` say about it, against a real HTTP server and controller."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests `elastic-daemon plan`: its availability model against closed forms, and how it reads model sizes."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Tests the commands against a daemon that requires client certificates (mutual TLS)."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from pathlib import Path

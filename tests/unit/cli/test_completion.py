@@ -1,7 +1,5 @@
 """Tests shell completion in bash, zsh and fish."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the parts of the drill that need no daemon: comparison, result, choice of ranks and arguments."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

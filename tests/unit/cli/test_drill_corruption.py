@@ -1,7 +1,5 @@
 """The pass criteria of `drill --fault corrupt`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests which processes the drill kills, when, and how it reports the kill."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the sampling modes of drill streams, and the request fields that they produce."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests the drill's streaming client against a fake server."""
 
-from __future__ import annotations
-
 import io
 import re
 import ssl

@@ -1,7 +1,5 @@
 """The `--help` of both programs: every example parses, and commands exit with the statuses that it lists."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

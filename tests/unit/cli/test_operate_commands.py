@@ -1,7 +1,5 @@
 """Tests the commands that change a daemon, against a real HTTP server and controller."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """Tests the commands against a daemon whose certificate is signed by a private CA."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

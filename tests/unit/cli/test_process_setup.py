@@ -1,7 +1,5 @@
 """Tests how `serve` normalizes the process state that it inherits from shells and containers."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import resource

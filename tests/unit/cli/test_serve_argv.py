@@ -1,7 +1,5 @@
 """Tests that `serve` finds MODEL at any position, with flags in every spelling that vLLM accepts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that multi-node `vllm serve` command lines keep their meaning."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.cli.commands import serve_or_config

@@ -1,7 +1,5 @@
 """Tests `status` and `events` against the real control app with a fake control plane."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests `status --watch` without a terminal, as plain text and as JSON lines."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests `plan --trace`: the capacity model, the policy's target on public traces, and the trace format."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Warnings about interconnects that NCCL ignores or should not use, on a fake root directory."""
 
-from __future__ import annotations
-
 import ctypes.util
 import resource
 

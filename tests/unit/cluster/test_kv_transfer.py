@@ -1,7 +1,5 @@
 """The blocks of running requests reach another node's pool over TLS, and any failure ends in a report."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

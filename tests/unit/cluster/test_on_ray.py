@@ -3,8 +3,6 @@
 tests/chaos/multinode/test_ray.py covers the rest.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """How many Ray nodes the daemon books, and which it gives back."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A group with integrity checks, and reports of corruption from its ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

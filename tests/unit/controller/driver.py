@@ -1,10 +1,8 @@
 """A scripted stand-in for the supervisor, ranks and front end, for testing one controller rule at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -17,8 +15,6 @@ from elastic_daemon.controller.membership import MEMBER_STATES, SERVING_STATES, 
 from elastic_daemon.controller.placement import Placement, initial
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-
-A = TypeVar("A")
 
 LAYERS = 2
 POLICY = Policy(target=4, experts=16, slots=8, start_timeout_s=100.0, restart_backoff_s=1.0)
@@ -243,7 +239,7 @@ class Shell:
         return [rank.state for rank in self.controller.health_snapshot(self.now).ranks]
 
 
-def of(kind: type[A], actions: Iterable[object]) -> list[A]:
+def of[A](kind: type[A], actions: Iterable[object]) -> list[A]:
     return [action for action in actions if isinstance(action, kind)]
 
 

@@ -1,7 +1,5 @@
 """The autoscaling policy grows fast, shrinks slowly, does not flap, and does not depend on the sample rate."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from itertools import pairwise

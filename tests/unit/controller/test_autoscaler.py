@@ -1,7 +1,5 @@
 """The autoscaler's rules: when it acts, which ranks it picks, and how it gives way to faults and operators."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

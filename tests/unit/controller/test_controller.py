@@ -1,7 +1,5 @@
 """The controller's startup, front end lifecycle, shutdown and status. Rank losses are in test_recovery.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Recovery from changed weights: reload, restart, exclusion of a GPU on a repeat, and what survives a failover."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

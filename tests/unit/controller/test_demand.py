@@ -1,7 +1,5 @@
 """Demand in ranks from a sample of the load."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A member's unchecked steps are doubted when it goes, also through failovers, and a planned leave is checked."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Supervisor failover: a new controller takes over the running ranks and front end from a snapshot."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

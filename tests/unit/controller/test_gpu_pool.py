@@ -1,7 +1,5 @@
 """GPU assignment, probation and barring. The controller's use of the pool is in test_replacement.py."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The body of `/health`, whose field names and values are a public interface."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from datetime import datetime

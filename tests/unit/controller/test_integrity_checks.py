@@ -1,7 +1,5 @@
 """Integrity checks of the whole group, and the vote on the arithmetic audit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """KV blocks go to another node before the requests of a departing rank do."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.controller import protocol as p

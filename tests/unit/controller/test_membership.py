@@ -1,7 +1,5 @@
 """Rank states and their transitions, incarnations, epochs."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The controller's handling of a bad node whose ranks are still alive."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

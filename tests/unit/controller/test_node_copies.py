@@ -1,7 +1,5 @@
 """Host copies of experts on several nodes: who makes them, who reads them, and when they are forgotten."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from elastic_daemon.controller import protocol as p

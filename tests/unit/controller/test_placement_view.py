@@ -1,7 +1,5 @@
 """The bodies of `/placement` and `/recoveries`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

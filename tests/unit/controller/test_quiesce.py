@@ -1,7 +1,5 @@
 """Quiescing: members finish their step before a planned group change."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Drain, exclude and release, and the controller with automation switched off."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Recovery from lost ranks, failed collectives and failed regroups, and what happens if too few ranks remain."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

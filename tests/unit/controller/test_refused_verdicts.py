@@ -1,7 +1,5 @@
 """A refused verdict is enforced as soon as that is possible, because the watchdog does not repeat it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Restarts of lost ranks, and how they rejoin the group."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

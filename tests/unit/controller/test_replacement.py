@@ -1,7 +1,5 @@
 """The GPUs on which ranks start and restart. The pool itself is tested in test_gpu_pool.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

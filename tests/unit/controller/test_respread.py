@@ -1,7 +1,5 @@
 """When the controller respreads, rebalances and stores experts. The plans are tested in placement/."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

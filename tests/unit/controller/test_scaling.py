@@ -1,7 +1,5 @@
 """Scale operations: adding and removing ranks, timeouts and rollbacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

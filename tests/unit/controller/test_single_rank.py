@@ -1,7 +1,5 @@
 """A single tensor-parallel rank restarts on fewer GPUs after losing one, because no other rank can take over."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

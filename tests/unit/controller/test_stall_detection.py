@@ -1,7 +1,5 @@
 """Detection of stalls from the duration of loop iterations."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The controller's responses to the watchdog's verdicts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Drains, readiness and replacement of worker nodes, under a head that has no GPU."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

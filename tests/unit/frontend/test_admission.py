@@ -1,7 +1,5 @@
 """Admission control: which requests are rejected, and with what Retry-After."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """The admission gate over HTTP, in front of a fake engine."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
@@ -33,7 +31,7 @@ pytestmark = pytest.mark.long
 def try_parse(body: bytes) -> Any:
     try:
         return parse_json(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The control proxy, in front of a fake supervisor on a Unix socket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The hold gate over real sockets, including clients that disconnect while held."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

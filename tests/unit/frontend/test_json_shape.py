@@ -1,7 +1,5 @@
 """`JsonScanner` and `parse_json`, compared with the standard library's parser."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The ledger loses no token, delivers none twice, and keeps loads consistent, in any order of events."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import dataclass, field
 from typing import Any

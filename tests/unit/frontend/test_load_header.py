@@ -1,7 +1,5 @@
 """The ORCA load header."""
 
-from __future__ import annotations
-
 import httpx
 import pytest
 from starlette.datastructures import Headers

@@ -1,7 +1,5 @@
 """LoadSampler: the load that the autoscaler sees, without the delays that changes of the group cause."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.controller import protocol as p

@@ -1,7 +1,5 @@
 """A request with non-finite logits fails only if it overflows by itself, also in simulated schedules with faults."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """FastAPI routes reuse the body that the middleware has parsed."""
 
-from __future__ import annotations
-
 import json
 import time
 from unittest import mock

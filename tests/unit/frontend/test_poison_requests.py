@@ -1,7 +1,5 @@
 """A request that crashes ranks is isolated quickly, and no other request is lost, in simulated schedules."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field

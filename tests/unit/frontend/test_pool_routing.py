@@ -1,7 +1,5 @@
 """Moved requests go where the KV pool has their blocks, and count as a load there."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.frontend.requests.ledger import Ledger

@@ -1,7 +1,5 @@
 """Priorities in the admission queue, in one and in several API servers."""
 
-from __future__ import annotations
-
 import contextvars
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """Which responses ran during a corruption, under the ids that their clients saw."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.frontend.requests.recent_responses import MAX_ID_LENGTH, RecentResponses, to_response_id

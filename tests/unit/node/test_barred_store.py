@@ -1,7 +1,5 @@
 """Barred GPUs survive a daemon restart, and no content of their state file prevents startup."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Threads that process exit does not wait for."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A process is hung after a silence during which its observer was running."""
 
-from __future__ import annotations
-
 from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S, HangDetector
 
 

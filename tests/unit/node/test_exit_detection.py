@@ -1,7 +1,5 @@
 """Lifelines between real processes."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Exit reasons are known before reaping, and show whether a rank's device is at fault."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

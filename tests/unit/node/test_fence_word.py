@@ -1,7 +1,5 @@
 """The fence word is visible to other processes at once, and is written before any fence message is sent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A fork runs its target and exits, whatever the target does."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Processes that start after an upgrade on disk run the same code as the existing ones."""
 
-from __future__ import annotations
-
 import compileall
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Memory limits of containers and units, with fake cgroup files and with a real cgroup."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Killed ranks leave no files in the runtime directory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A rank's exit is reported once, through its lifeline or its pidfd, whichever fires first."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

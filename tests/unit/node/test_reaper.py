@@ -1,7 +1,5 @@
 """The reaper never blocks the zygote for long."""
 
-from __future__ import annotations
-
 import os
 import signal
 

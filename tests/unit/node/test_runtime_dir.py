@@ -1,7 +1,5 @@
 """The runtime directory has one owner, is cleaned after a crash, survives deletion, and keeps foreign files."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

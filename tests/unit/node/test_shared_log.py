@@ -1,7 +1,5 @@
 """The shared log survives its writers."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """The shared record survives its writer, even one that is killed during a write."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """The operator's target survives a daemon restart, and no content of its state file prevents startup."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Library log lines name the process that wrote them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Renders the Helm chart, and finds objects in the result."""
 
-from __future__ import annotations
-
 import subprocess
 from functools import cache
 from typing import Any

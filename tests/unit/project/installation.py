@@ -1,7 +1,5 @@
 """Runs `make install` with a fake virtual environment."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Validates resources against the schemas of the Kubernetes API."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

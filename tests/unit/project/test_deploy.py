@@ -1,7 +1,5 @@
 """The alert rules, scrape config and dashboard query only what the daemon exports."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """Every command in the manual is run by a test or listed as not run, and has valid arguments."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The manual's commands that need no daemon: installation, benchmarks, page generators and `serve` settings."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

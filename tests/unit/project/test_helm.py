@@ -1,7 +1,5 @@
 """The Helm chart renders valid resources whose commands the daemon accepts, and refuses values that cannot work."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

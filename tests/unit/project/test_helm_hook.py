@@ -1,7 +1,5 @@
 """The chart's pre-upgrade hook, with the real `check-upgrade`, against a server that responds like a head."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The packages import in one direction, without cycles."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator, Sequence

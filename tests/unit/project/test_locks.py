@@ -1,7 +1,5 @@
 """Each lock file satisfies its extra, or pip would refuse to install them together."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

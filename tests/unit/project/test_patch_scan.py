@@ -17,7 +17,6 @@ OURS = ("elastic_daemon", "watchdog")
 NOT_PATCHES = (
     r"os\.environ\b",
     r"linecache\.cache\b",
-    r"subprocess\._USE_VFORK$",  # a documented switch
     r"torch\._inductor\.config\.",
     r"sys\.\*$",  # standard output and error
     r"vllm\..*\.BreakableCUDAGraphCapture\._tls\.active$",  # thread-local state

@@ -1,7 +1,5 @@
 """What CI installs is what tests use."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.documents import ROOT

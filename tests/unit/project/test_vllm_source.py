@@ -3,8 +3,6 @@
 Set VLLM_SOURCE to a directory that contains `vllm/` to check that version too.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from pathlib import Path

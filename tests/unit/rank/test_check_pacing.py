@@ -1,7 +1,5 @@
 """The pacing of integrity checks, in a simulated group whose ranks step in lockstep."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

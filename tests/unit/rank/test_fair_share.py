@@ -1,7 +1,5 @@
 """The order in which a rank admits and preempts the sequences of groups, in seeded simulations without vLLM."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """When steps are padded, captured as CUDA graphs, and replayed."""
 
-from __future__ import annotations
-
 from collections import namedtuple
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Compatibility of LoRA adapters with a model's layers."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

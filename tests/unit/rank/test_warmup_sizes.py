@@ -1,7 +1,5 @@
 """The group sizes and token counts that a rank warms up."""
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterable

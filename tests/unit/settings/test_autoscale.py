@@ -1,7 +1,5 @@
 """The autoscaling settings: their sources, the expert slots that follow from them, and their conflicts."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the settings' defaults, precedence and validation errors."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

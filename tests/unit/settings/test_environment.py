@@ -1,7 +1,5 @@
 """Tests environment variables that are empty, quoted, or meant for other software."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the table of unsupported flags. tests/contract checks that vLLM has them and that its defaults pass."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

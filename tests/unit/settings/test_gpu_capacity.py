@@ -1,7 +1,5 @@
 """Tests the default number of ranks on GPUs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`--integrity-checks`: its sources, its default on each device, and its way to the ranks and the controller."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

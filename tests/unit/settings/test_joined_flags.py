@@ -1,7 +1,5 @@
 """A flag and its value in one argument are refused everywhere, and the value is never printed."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.errors import ConfigError

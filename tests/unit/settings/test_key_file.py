@@ -1,7 +1,5 @@
 """Key files: decoration is rejected, ambiguous lines cause a warning, and real keys pass."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Tests how settings from flags, environment, TOML and YAML are merged, located, reported and masked."""
 
-from __future__ import annotations
-
 import json
 import re
 import string

@@ -1,7 +1,5 @@
 """A value in a file or variable means what the same text means on the command line, or is rejected with its line."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

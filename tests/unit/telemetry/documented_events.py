@@ -1,7 +1,5 @@
 """The manual's table of events."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.documents import ROOT

@@ -1,7 +1,5 @@
 """The metrics that the daemon exports, and a state to render them from."""
 
-from __future__ import annotations
-
 from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_daemon.controller.health_report import HealthView

@@ -1,7 +1,5 @@
 """Events are logged at the levels that docs/events.md lists, which `journalctl -p warning` depends on."""
 
-from __future__ import annotations
-
 import logging
 import re
 from typing import Any

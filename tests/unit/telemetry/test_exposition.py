@@ -1,7 +1,5 @@
 """RegistryRenderer produces the same text as prometheus_client, and metrics of several processes merge correctly."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

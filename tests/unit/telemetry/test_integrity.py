@@ -1,7 +1,5 @@
 """The metrics and events of the integrity checks, from the supervisor's inputs to the exposition."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from unittest.mock import Mock

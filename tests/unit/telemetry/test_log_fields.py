@@ -1,7 +1,5 @@
 """Fields bound to a process appear in the log lines of all its threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

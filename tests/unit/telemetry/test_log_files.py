@@ -1,7 +1,5 @@
 """Log files from a logging configuration that cannot be opened."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Configured log handlers that stall or fail."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

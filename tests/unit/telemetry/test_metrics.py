@@ -1,7 +1,5 @@
 """The names, types, labels and values of the supervisor's metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

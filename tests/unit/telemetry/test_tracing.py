@@ -1,7 +1,5 @@
 """Request spans, their attempt spans, and the links between attempts."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Files damaged by an interrupted download are named before any rank reads them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Changes to the checkpoint after startup are detected."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

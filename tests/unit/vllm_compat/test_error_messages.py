@@ -1,7 +1,5 @@
 """vLLM's errors are reduced to one line with the location and the reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.vllm_compat.error_messages import hub_cache_hint, summarize_message

@@ -1,7 +1,5 @@
 """A warning is logged before loading if the weights or the MoE workspace will not fit."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The health-check setting for NVIDIA's device plugin."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Rate limiting of driver events."""
 
-from __future__ import annotations
-
 import time
 
 from watchdog import service

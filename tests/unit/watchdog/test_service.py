@@ -1,7 +1,5 @@
 """How the service handles an unreadable state file or heartbeat page."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The text that `elastic-watchdog status` prints for ranks and stuck children."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

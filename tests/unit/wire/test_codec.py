@@ -1,7 +1,5 @@
 """Every message type survives encoding and decoding, and invalid lines are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, get_args
 

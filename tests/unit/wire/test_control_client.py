@@ -1,7 +1,5 @@
 """A rank's side of the control connection, over a real Unix socket."""
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

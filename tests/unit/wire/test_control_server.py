@@ -1,7 +1,5 @@
 """The supervisor's side of the control connections, over a real Unix socket."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from collections.abc import AsyncIterator

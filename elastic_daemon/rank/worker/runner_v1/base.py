@@ -1,7 +1,5 @@
 """The device-independent mixin for vLLM's model runner V1."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Model runner V1 on CPU."""
 
-from __future__ import annotations
-
 import torch
 from vllm.config import VllmConfig
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner

@@ -1,7 +1,5 @@
 """Model runner V1 on GPUs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from vllm.v1.worker.gpu_model_runner import GPUModelRunner

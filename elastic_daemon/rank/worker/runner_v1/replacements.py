@@ -1,7 +1,5 @@
 """Request replay, sampling and speculative decoding in model runner V1. Import it only with vLLM 0.32."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Callable, Iterator

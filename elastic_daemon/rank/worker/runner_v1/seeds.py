@@ -4,8 +4,6 @@ Each token advances the request's generator by one draw, but a resumed request g
 derives each draw from the seed and position, and does not need this.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 

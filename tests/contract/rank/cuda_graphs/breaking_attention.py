@@ -1,7 +1,5 @@
 """Prints how often attention breaks a graph capture if the engine was imported first."""
 
-from __future__ import annotations
-
 import os
 
 from elastic_daemon.node.zygote.imports import import_engine

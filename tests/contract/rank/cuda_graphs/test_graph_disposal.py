@@ -1,7 +1,5 @@
 """Capturing and destroying the graphs of vLLM's wrappers, with torch's CUDA calls recorded instead of run."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 

@@ -1,7 +1,5 @@
 """The outputs of MoE layers stay at the addresses that the following graph has captured."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

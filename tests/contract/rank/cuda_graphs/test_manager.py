@@ -1,7 +1,5 @@
 """Per-epoch CUDA graphs, with vLLM's real graph manager and fake streams and graphs."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import inspect

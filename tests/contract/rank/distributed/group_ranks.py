@@ -4,8 +4,6 @@ Like real ranks, they are forked from a server that has imported vLLM. The main 
 control thread keeps accepting commands.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Compiles the C libraries that stand in for NCCL."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Groups that share a CUDA graph, tested without a GPU: aborts and counters are real, communicators are not."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Process groups with real processes: peer failures, aborts, rendezvous, dispatch and combine."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

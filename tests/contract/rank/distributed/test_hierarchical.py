@@ -1,7 +1,5 @@
 """The two-stage exchange gives correct results, and sends each row to each other node only once."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

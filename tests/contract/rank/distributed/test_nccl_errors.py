@@ -3,8 +3,6 @@
 This checks the call, its arguments and the handling of its result, but not what NCCL does on a GPU.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Exact partial sums: combine and tensor-parallel reductions give the same result for any split and order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The store client recovers from thread exhaustion, failed attempts and broken connections."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Expert transfers in a real group arrive intact, in rounds of bounded size."""
 
-from __future__ import annotations
-
 from itertools import chain
 
 import pytest
@@ -48,7 +46,7 @@ class TransferRank(GroupRank):
         received = transfer.exchange(sends, receives, max_send_bytes)
         assert not any(part.any() for tensors in receives for part in tensors), "nothing is written before the commit"
         received.commit()
-        return all(map(torch.equal, chain(*receives), chain(*expected))), sizes
+        return all(map(torch.equal, chain(*receives), chain(*expected), strict=True)), sizes
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=PLANS)

@@ -7,8 +7,6 @@ It prints one JSON object with the tokens of each prompt, without and with abort
 integrity check raises an alarm.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

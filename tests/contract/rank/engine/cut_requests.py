@@ -8,8 +8,6 @@ With DRAFT_TOKENS, the model is its own draft model. Only greedy features run, i
 they are replayed after each step.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """Steps a scheduler through requests with grammars."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A token's cache entry is a function of all tokens up to it, so every read can be
 computed, shared or loaded.
 """
 
-from __future__ import annotations
-
 import random
 import time
 import zlib

@@ -1,7 +1,5 @@
 """The simulation of `moving_blocks` with the KV pool's connector on both the scheduler's side and the worker's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """KV cache configurations and step outputs for a scheduler, in the API of the installed vLLM."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A scheduler for the bundled model."""
 
-from __future__ import annotations
-
 from vllm.config import VllmConfig
 from vllm.v1.structured_output import StructuredOutputManager
 

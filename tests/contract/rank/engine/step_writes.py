@@ -1,7 +1,5 @@
 """Finds the state that vLLM's models and model runners keep, by parsing their sources without importing them."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib.util

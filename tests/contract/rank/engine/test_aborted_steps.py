@@ -1,7 +1,5 @@
 """Invalid data from aborted steps does not affect later tokens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

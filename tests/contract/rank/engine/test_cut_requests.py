@@ -1,7 +1,5 @@
 """A replayed request gives the same output as an undisturbed one, for every feature and position."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from typing import Any

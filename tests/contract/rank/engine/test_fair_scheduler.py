@@ -1,7 +1,5 @@
 """The sequences of one HTTP request yield to other requests, with vLLM's real schedulers but no model."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """A fenced engine core discards its steps, whether or not the fence message has arrived."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

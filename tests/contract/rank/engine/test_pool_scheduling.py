@@ -1,7 +1,5 @@
 """With the KV pool, requests keep their blocks through an abort, and only cancelled loads start over."""
 
-from __future__ import annotations
-
 import pytest
 from vllm.v1.request import RequestStatus
 

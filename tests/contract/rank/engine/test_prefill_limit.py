@@ -1,7 +1,5 @@
 """While a migrated request is recomputed, long prompts share a budget per step, with vLLM's real schedulers."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

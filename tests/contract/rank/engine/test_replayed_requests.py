@@ -3,8 +3,6 @@
 The tables list every field that vLLM has, so a new field fails these tests until its behavior on replay is decided.
 """
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

@@ -1,7 +1,5 @@
 """The grammar of a resumed request continues at the right state, with vLLM's real schedulers and backends."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future

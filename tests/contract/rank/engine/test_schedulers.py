@@ -1,7 +1,5 @@
 """Rollback of steps in flight, and scheduling of migrated requests, with vLLM's real schedulers but no model."""
 
-from __future__ import annotations
-
 from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace

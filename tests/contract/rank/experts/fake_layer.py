@@ -1,7 +1,5 @@
 """A stand-in for a MoE layer."""
 
-from __future__ import annotations
-
 import torch
 
 

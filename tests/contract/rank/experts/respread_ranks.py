@@ -1,7 +1,5 @@
 """Ranks of a real group that hold expert weights, step together, and move experts like an engine core."""
 
-from __future__ import annotations
-
 from collections import deque
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Host copy files: valid copies round-trip, and damaged or mismatched ones are rejected."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

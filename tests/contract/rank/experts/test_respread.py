@@ -1,7 +1,5 @@
 """Experts move between the ranks of a real group while it steps."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

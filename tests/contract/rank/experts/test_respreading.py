@@ -1,7 +1,5 @@
 """`Respreader` on one rank, without a group: the order of moves, reports, and the state after a fence."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

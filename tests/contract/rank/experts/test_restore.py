@@ -1,7 +1,5 @@
 """Writing host copies from slots, and restoring slots from host copies or the checkpoint."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """vLLM's routing tables send tokens only to the chosen replicas of each expert."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

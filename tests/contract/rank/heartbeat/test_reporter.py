@@ -1,7 +1,5 @@
 """Heartbeats and allowances from vLLM's idle loop, from steps, and from collectives of real processes."""
 
-from __future__ import annotations
-
 import errno
 import inspect
 import os

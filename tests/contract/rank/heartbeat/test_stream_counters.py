@@ -1,7 +1,5 @@
 """Collective counters in stream order, and the fallback without a GPU."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -7,8 +7,6 @@ It fails on a false alarm, a missed bit, or a host synchronization on a GPU, and
 - `without_expert`: the audit of a rank whose kernel cannot be called.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

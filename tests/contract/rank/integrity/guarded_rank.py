@@ -3,8 +3,6 @@
 It prints one JSON object with the `Result` of each request, by scenario and name.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

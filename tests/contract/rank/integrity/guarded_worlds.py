@@ -1,7 +1,5 @@
 """Simulated ranks with the logits guard, one for each cache that can hold KV blocks."""
 
-from __future__ import annotations
-
 import pytest
 from vllm.v1.engine import FinishReason
 

@@ -1,7 +1,5 @@
 """The arithmetic audit shows a single wrong element, but not another way of rounding."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """After a loss, new requests get no block from the lost rank's unchecked steps, and requests in flight keep theirs."""
 
-from __future__ import annotations
-
 import pytest
 from vllm.v1.request import RequestStatus
 

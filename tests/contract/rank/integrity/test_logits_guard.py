@@ -1,7 +1,5 @@
 """Requests with non-finite logits end without a token from them, and the others are not disturbed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

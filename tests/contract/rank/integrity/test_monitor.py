@@ -1,7 +1,5 @@
 """A rank's monitor over real checksums and audits of small shards, on a simulated clock."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Weights that exist only inside a oneDNN handler are checked down to one bit, through the layer's own output."""
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The self-test accepts only checks that work, and leaves the weights as they were."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

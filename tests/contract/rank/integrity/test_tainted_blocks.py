@@ -1,7 +1,5 @@
 """Blocks with corrupted values are not read again, and no block is zeroed while something still needs it."""
 
-from __future__ import annotations
-
 import pytest
 from vllm.v1.request import RequestStatus
 

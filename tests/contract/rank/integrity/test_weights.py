@@ -1,7 +1,5 @@
 """A `WeightChecker` finds changed weights of any format, and nothing else."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from unittest.mock import MagicMock

@@ -5,8 +5,6 @@ output for each rank's prompts with adapters (`one`) and without (`plain`); each
 (`together`); and the startup error for an adapter of the `split` layers (`refused`). A failure is reported as `error`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -3,8 +3,6 @@
 Prints one JSON line per argument, with a rank's output for the adapter (`adapted`) and the merged model (`merged`).
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

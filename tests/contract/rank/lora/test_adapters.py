@@ -1,7 +1,5 @@
 """Unusable LoRA adapters are rejected while the flags are parsed, with the reason."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """LoRA adapters give the same tokens with and without tensor parallelism, for every adaptable layer."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A model with a LoRA adapter gives the same output as a checkpoint with that adapter merged in."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Two ranks with tensor and expert parallelism give the same output as a single process, on real groups."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

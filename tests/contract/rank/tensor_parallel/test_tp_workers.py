@@ -1,7 +1,5 @@
 """The protocol between an engine core and its TP workers, with fake workers that record their calls."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal

@@ -15,8 +15,6 @@ It prints one JSON line for each argument (`asked`):
 Survivors and lone shards also report their `audit`, and fail if an integrity check raises an alarm.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

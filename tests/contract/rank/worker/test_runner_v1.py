@@ -1,7 +1,5 @@
 """Model runner V1 builds a resumed request's state with its earlier output."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from typing import Any

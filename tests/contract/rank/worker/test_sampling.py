@@ -1,7 +1,5 @@
 """The first request for logprobs compiles nothing."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from types import CodeType

@@ -1,7 +1,5 @@
 """How model runner V1's sampler uses the generator of a seeded request."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

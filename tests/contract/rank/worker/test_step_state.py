@@ -5,8 +5,6 @@ unlisted one comes from a new vLLM version: find out what reads it, and reset it
 a runner's `_clear_request_state`.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

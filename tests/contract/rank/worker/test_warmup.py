@@ -1,7 +1,5 @@
 """A rank warms up for smaller groups with vLLM's model runner, and is unchanged afterwards."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ the rank is `unchanged`, and a step's `peak` in dispatched tokens. With a key of
 `refused`.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

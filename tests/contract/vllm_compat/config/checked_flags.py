@@ -3,8 +3,6 @@
 This runs in its own process because the dry run forks, which is unsafe in a process with threads.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The number of API servers follows the flag or stock vLLM's default, unless a feature needs a single one."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """CUDA graph modes of ranks whose group may change."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

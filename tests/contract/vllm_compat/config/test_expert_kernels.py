@@ -1,7 +1,5 @@
 """MoE kernels that cannot be aborted after a loss are replaced."""
 
-from __future__ import annotations
-
 import pytest
 import structlog
 

@@ -1,7 +1,5 @@
 """vLLM inspects model classes in a fork."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

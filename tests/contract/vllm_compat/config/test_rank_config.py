@@ -1,7 +1,5 @@
 """A rank's config survives being copied by model code, which validates it again."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

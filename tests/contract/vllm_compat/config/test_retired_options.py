@@ -1,7 +1,5 @@
 """Options that newer vLLM versions have removed, but that published commands still use."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

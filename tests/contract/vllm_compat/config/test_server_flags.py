@@ -1,7 +1,5 @@
 """Invalid API server flags are refused before anything loads. Valid ones, including plugins, pass."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Startup checks of speculative decoding."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The daemon's tables of flag arities match vLLM's parser, and forwarded flags keep their meaning."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shlex

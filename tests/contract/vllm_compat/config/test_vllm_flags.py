@@ -1,7 +1,5 @@
 """The daemon's tables of supported, ignored and refused flags match vLLM's parser."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import importlib

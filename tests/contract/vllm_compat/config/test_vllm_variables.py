@@ -1,7 +1,5 @@
 """The daemon's table covers every environment variable that the replaced parts of vLLM's server read."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

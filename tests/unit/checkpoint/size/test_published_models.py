@@ -1,7 +1,5 @@
 """Tests the sizes that `elastic-daemon plan` computes from the configurations of published models."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

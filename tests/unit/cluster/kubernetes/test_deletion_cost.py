@@ -1,7 +1,5 @@
 """Which worker a Deployment deletes first."""
 
-from __future__ import annotations
-
 from elastic_daemon.cluster.kubernetes.decisions import DELETION_COST_ANNOTATION as COST
 from elastic_daemon.cluster.kubernetes.decisions import Pod, plan_worker_patches
 

@@ -1,7 +1,5 @@
 """The fence barrier: no rank receives a fence before every worker node has fenced the epoch."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

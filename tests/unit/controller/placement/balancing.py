@@ -1,7 +1,5 @@
 """Simulates expert load balancing by counting tokens, with the daemon's policy or with vLLM's."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from statistics import fmean
 

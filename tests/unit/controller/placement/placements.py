@@ -1,7 +1,5 @@
 """Hypothesis strategies for placements, and the invariants of every plan."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Respread with load and nodes, evacuation, and a comparison with vLLM's balancing policy on recorded loads."""
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 import pytest

@@ -1,7 +1,5 @@
 """Repair and expert safety when each host copy can be read only on its own node."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The placement model, initial placement and repair, checked against brute force and small examples."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

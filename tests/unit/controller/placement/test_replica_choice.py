@@ -1,7 +1,5 @@
 """The choice of which replicas receive an expert's tokens."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

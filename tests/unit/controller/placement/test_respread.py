@@ -1,7 +1,5 @@
 """Respread gives all experts as many copies as the slots allow."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

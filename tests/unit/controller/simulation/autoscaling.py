@@ -3,8 +3,6 @@
 The load changes at random until `HORIZON`, and is constant from then on. The policy sees the whole demand.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -3,8 +3,6 @@
 The head usually has no GPU. A new pod may get its predecessor's name, its GPUs, both or neither.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any

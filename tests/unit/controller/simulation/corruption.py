@@ -1,7 +1,5 @@
 """The simulation with upsets, bad memory, wrong arithmetic and non-finite logits, among all other faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The invariants that must hold after each event, checked against the simulation's own record of the state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated faults that break every step without killing a process."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Set
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Host copies in the simulated cluster: they are evicted, deleted and lost with their pod, among all other faults."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from dataclasses import replace

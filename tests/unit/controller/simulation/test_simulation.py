@@ -4,8 +4,6 @@ SIM_SEED=n replays one schedule, and prints its trace on failure. SIM_SCHEDULES 
 after changing the controller.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 

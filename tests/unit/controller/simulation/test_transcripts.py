@@ -3,8 +3,6 @@
 After an intended change: UPDATE=1 .venv/bin/python -m pytest tests/unit/controller/simulation/test_transcripts.py
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import replace

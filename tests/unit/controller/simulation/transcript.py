@@ -1,7 +1,5 @@
 """Formats the controller's events and actions as text. Events have a timestamp, and their actions are indented."""
 
-from __future__ import annotations
-
 from dataclasses import fields, is_dataclass
 from itertools import groupby
 from typing import Any

@@ -1,7 +1,5 @@
 """The master process, with supervisors that die in various ways and a sleeping process in place of the zygote."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

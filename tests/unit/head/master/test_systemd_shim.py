@@ -3,8 +3,6 @@
 tests/e2e/systemd/test_units.py uses the real ones.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Starting a successor after the master process's working directory was deleted."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A real supervisor whose master process, zygote and controller are absent."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

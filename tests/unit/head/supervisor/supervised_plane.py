@@ -1,7 +1,5 @@
 """A fake supervisor with a fixed health snapshot, and a client for its control routes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any

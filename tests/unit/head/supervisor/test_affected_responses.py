@@ -1,7 +1,5 @@
 """`corruption_detected` is recorded exactly once, whether or not the front end names the responses."""
 
-from __future__ import annotations
-
 import asyncio
 
 from elastic_daemon.head.supervisor import affected_responses

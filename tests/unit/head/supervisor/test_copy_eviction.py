@@ -1,7 +1,5 @@
 """Eviction of host copies from a tmpfs, in a simulated memory of 100 units."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

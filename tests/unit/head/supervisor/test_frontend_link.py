@@ -1,7 +1,5 @@
 """FrontendLink: acknowledgment of reloaded settings, reported statistics and rank exit causes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import cast

@@ -1,7 +1,5 @@
 """The head's own node: GPU discovery, releases, heartbeat pages and barred GPUs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 

@@ -1,7 +1,5 @@
 """The supervisor's server on the public port, which runs while there is no front end."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """The supervisor's handling of worker nodes: joining, timeouts, remote ranks and their heartbeat pages."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

@@ -1,7 +1,5 @@
 """Reloading: which settings take effect at once, which need a restart, and how key files are read."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

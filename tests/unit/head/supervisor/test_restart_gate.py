@@ -1,7 +1,5 @@
 """Requests that reach the supervisor while the front end restarts, over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

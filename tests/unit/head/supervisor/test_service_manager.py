@@ -1,7 +1,5 @@
 """SystemdReporter: the status line, readiness, and timeout extensions during startup and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -3,8 +3,6 @@
 The end-to-end tests cannot show this, because they stop the whole process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

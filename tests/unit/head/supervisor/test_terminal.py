@@ -1,7 +1,5 @@
 """Telling a SIGHUP that requests a reload from one sent by a closing terminal."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.head.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor

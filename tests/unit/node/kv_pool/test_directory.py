@@ -1,7 +1,5 @@
 """The KV pool's directory is private and leaves nothing behind, and a node shares it out among its ranks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The slot table against a direct statement of its eviction order."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

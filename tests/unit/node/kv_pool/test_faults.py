@@ -1,7 +1,5 @@
 """Whatever happens to a writer or its file, a reader gets the right bytes or a miss. `read` asserts the former."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Ranks find each other's blocks, keep the most useful ones, and never load one that was not published."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The KV pool's size fits every limit of a node, and dead ranks' segments go in time."""
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -1,7 +1,5 @@
 """A node's watchdog handler and the supervisor's verdict intake, around a controller that only records events."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import time

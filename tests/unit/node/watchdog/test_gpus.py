@@ -1,7 +1,5 @@
 """Parsing of the GPU list, and selection of GPUs by CUDA_VISIBLE_DEVICES."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The daemon's side of the protocol in docs/watchdog.md, tested over HTTP and with the watchdog's own parser."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The state and error that are reported for the watchdog, with fake processes and simulated time."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from types import SimpleNamespace

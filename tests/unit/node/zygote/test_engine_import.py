@@ -1,7 +1,5 @@
 """An environment variable that breaks vLLM's import is named in the error."""
 
-from __future__ import annotations
-
 import pytest
 
 from elastic_daemon.errors import ConfigError

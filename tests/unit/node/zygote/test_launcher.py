@@ -1,7 +1,5 @@
 """The children's environment, exit detection, and the zygote client. End-to-end tests cover the zygote itself."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The zygote's replies when vLLM is unusable, and GPU selection in its forks. End-to-end tests cover the rest."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

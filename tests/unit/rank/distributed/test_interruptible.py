@@ -1,7 +1,5 @@
 """`run_interruptible` passes on results and errors, and abandons a blocked call on abort."""
 
-from __future__ import annotations
-
 import gc
 import threading
 import weakref

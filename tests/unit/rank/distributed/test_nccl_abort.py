@@ -1,7 +1,5 @@
 """`NcclAbort` runs once, in the background, and waits for a thread inside NCCL unless that thread is stuck."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

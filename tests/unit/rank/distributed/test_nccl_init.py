@@ -1,7 +1,5 @@
 """A fence interrupts NCCL initialization at any stage, and the communicator is then aborted exactly once."""
 
-from __future__ import annotations
-
 import threading
 import time
 

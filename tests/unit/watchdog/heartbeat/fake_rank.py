@@ -4,8 +4,6 @@ Mode `idle` runs an idle loop, `busy` updates without a pause, and `torn` stops 
 `waiting` runs the script RUNTIME_DIR/work during a step and then hangs, and `dispatching` waits in a collective.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import signal

@@ -1,7 +1,5 @@
 """A simulated group whose step times the hang detector learns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 
 from watchdog.heartbeat.hang_detector import FailureDetector, FindingKind

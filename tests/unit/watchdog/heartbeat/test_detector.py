@@ -1,7 +1,5 @@
 """Which rank the failure detector blames, in simulated schedules and on fixed pages."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The adaptive limits for a rank's silence."""
 
-from __future__ import annotations
-
 import math
 from statistics import NormalDist
 

@@ -1,7 +1,5 @@
 """Hangs, fences and regroups do not widen the limits: the fiftieth hang is detected as fast as the first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """NCCL's asynchronous errors confirm a finding earlier, but never cause one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

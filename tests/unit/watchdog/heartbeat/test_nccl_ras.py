@@ -3,8 +3,6 @@
 `data/nccl_ras_stopped.json` is the response of NCCL 2.30.7 on an H100 while one of three ranks was stopped.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """Writing and reading heartbeat pages, including damaged and foreign files."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable

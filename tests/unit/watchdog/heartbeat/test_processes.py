@@ -1,7 +1,5 @@
 """Real writer processes that are stopped and killed while their pages are read."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The monitor reports no straggler if ranks share a GPU."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

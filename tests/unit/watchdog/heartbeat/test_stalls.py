@@ -1,7 +1,5 @@
 """Healthy ranks that stall for a while, as under memory reclaim, throttling or a frozen cgroup."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

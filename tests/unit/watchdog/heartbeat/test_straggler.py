@@ -1,7 +1,5 @@
 """How long a straggler finding lasts."""
 
-from __future__ import annotations
-
 from watchdog.heartbeat.layout import PageSnapshot, Phase
 from watchdog.heartbeat.straggler import StragglerDetector, StragglerPolicy
 

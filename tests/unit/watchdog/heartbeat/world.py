@@ -1,7 +1,5 @@
 """A simulated group of ranks, and the pages that the watchdog reads from it at any time. Times are in seconds."""
 
-from __future__ import annotations
-
 import bisect
 import math
 import random

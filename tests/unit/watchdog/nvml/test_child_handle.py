@@ -1,7 +1,5 @@
 """Detection of CPU-starved children, and the call page."""
 
-from __future__ import annotations
-
 import os
 import time
 

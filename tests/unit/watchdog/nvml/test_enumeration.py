@@ -1,7 +1,5 @@
 """GPU slots, and the NVML indices that can be opened without touching an isolated GPU."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

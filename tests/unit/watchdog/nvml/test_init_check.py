@@ -1,7 +1,5 @@
 """The periodic check that a new process can initialize NVML."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

@@ -1,7 +1,5 @@
 """NvmlMonitor with fake children: deadlines, isolation, stuck children and event coverage."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

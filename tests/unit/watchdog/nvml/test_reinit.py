@@ -1,7 +1,5 @@
 """The schedule for reinitializing NVML."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

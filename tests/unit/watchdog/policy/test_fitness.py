@@ -1,7 +1,5 @@
 """GPU fitness, event coverage, and use of GPUs by other programs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.unit.watchdog.policy.trackers import OK_READING, TABLE, WALL

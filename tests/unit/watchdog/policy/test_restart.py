@@ -1,7 +1,5 @@
 """How a restarted watchdog treats the GPUs that its predecessor removed, and its predecessor's verdicts."""
 
-from __future__ import annotations
-
 import json
 import time
 

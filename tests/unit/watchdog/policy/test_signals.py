@@ -1,7 +1,5 @@
 """The signal table: bundled entries, site overrides and validation."""
 
-from __future__ import annotations
-
 from datetime import date
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Starting child processes while the storage that holds the interpreter hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

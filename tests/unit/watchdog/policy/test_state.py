@@ -1,7 +1,5 @@
 """The state file, including crashes in the middle of a write."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

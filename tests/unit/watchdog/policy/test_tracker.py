@@ -1,7 +1,5 @@
 """HealthTracker: which verdict updates are issued when, without repeats, losses or double counting."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Verdicts for each signal class, and properties that hold for any evidence."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """NVLink and fabric state across watchdog restarts: which GPUs stay out, and which must not be blamed."""
 
-from __future__ import annotations
-
 import json
 import time
 

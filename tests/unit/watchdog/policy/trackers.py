@@ -1,7 +1,5 @@
 """Builds trackers, bindings and readings of healthy GPUs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When a `Child` starts, kills and restarts its process, in simulated time."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Runtime directories and the status file when no file can grow."""
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

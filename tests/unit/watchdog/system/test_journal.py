@@ -1,7 +1,5 @@
 """Journal logging of both programs: native entries, with priority-prefixed lines as the fallback."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The log relay: writers neither block nor fail when the log reader exits or stalls, or the disk is full."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

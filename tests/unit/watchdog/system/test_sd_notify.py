@@ -1,7 +1,5 @@
 """systemd notifications: their content, timing and socket."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Control characters are escaped in the output and logs of both programs, which also work in an ASCII locale."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

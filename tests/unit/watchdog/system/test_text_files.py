@@ -1,7 +1,5 @@
 """User-written files in the encodings and line endings that editors, shells and Windows produce."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Fallbacks when no thread can start. tests/chaos/resources/test_shortages.py tests real task limits."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -4,8 +4,6 @@ vLLM selects the kernel, and creates, loads and post-processes the parameters, e
 only resembles the real one: its result depends on all of an expert's weights, and on nothing else.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

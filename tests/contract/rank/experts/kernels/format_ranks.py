@@ -3,8 +3,6 @@
 Prints one JSON line per format, like `bench.gpu.formats`.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

@@ -3,8 +3,6 @@
 Each format takes its own path through vLLM's loaders. A representative subset runs by default, all with ALL_FORMATS=1.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from types import SimpleNamespace

@@ -6,8 +6,6 @@ In `zipf_*`, the k-th expert's popularity is proportional to k ** -s. In `hot_*`
 popular as the gamma-distributed rest. `lognormal*` have sigma 1.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

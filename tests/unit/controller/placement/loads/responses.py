@@ -4,8 +4,6 @@ The model is IBM's Granite 3.1 1B-A400M (Apache-2.0). It continues the prompts o
 code and mathematics.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any
