@@ -54,7 +54,7 @@ def test_only_the_documented_sockets_listen(socket_dir, shards):
         (store,) = (address for address in addresses if not cluster.url.endswith(f":{address[1]}"))
         assert store[1] in {one.laddr.port for one in psutil.Process(cluster.supervisor_pid).net_connections()}
         with socket.create_connection(store) as client:
-            client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+            client.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
             assert is_closed(client)
 
         names = {Path(path).name for path in paths}

@@ -32,7 +32,7 @@ def client(*flags, app=None):
         ("POST", "/v1/completions", "/llm", True),
         ("POST", "/llm/v1/completions", "/llm", True),
         ("POST", "/llm//v1/completions", "/llm/", True),
-        ("POST", "/v1/completions\n", None, True),  # Starlette routes this too
+        ("POST", "/v1/completions\n", None, False),
         ("POST", "/v1/completions", "/v", True),
         ("POST", "/llm/v1/completions", None, False),
         ("GET", "/v1/completions", None, False),

@@ -136,8 +136,8 @@ async def test_zero_keep_alive_leaves_time_for_headers(monkeypatch: pytest.Monke
     monkeypatch.setattr(limits, "HEADER_TIMEOUT_S", 600.0)
     async with serving(APP, timeout_keep_alive=0) as address:
         reader, writer = await asyncio.open_connection(*address)
-        for part in (b"GET / HT", b"TP/1.1\r\n\r\nGET / HT", b"TP/1.1\r\n\r\n"):
-            await raw(address, b"GET / HTTP/1.1\r\n\r\n")  # returns once a later connection has timed out
+        for part in (b"GET / HT", b"TP/1.1\r\nHost: a\r\n\r\nGET / HT", b"TP/1.1\r\nHost: a\r\n\r\n"):
+            await raw(address, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")  # returns once a later connection has timed out
             writer.write(part)
         assert (await asyncio.wait_for(reader.read(), 30)).count(b"200 OK") == 2
         writer.close()

@@ -13,9 +13,11 @@ from elastic_daemon.api.limits import BoundedHttpProtocol
 
 UPGRADE = b"Upgrade: h2c\r\n"
 POST = (
-    b"POST /a?b HTTP/1.1\r\nConnection: Upgrade, HTTP2-Settings\r\n" + UPGRADE + b"X-Empty:\r\nHTTP2-Settings: AA\r\n"
+    b"POST /a?b HTTP/1.1\r\nHost: a\r\nConnection: Upgrade, HTTP2-Settings\r\n"
+    + UPGRADE
+    + b"X-Empty:\r\nHTTP2-Settings: AA\r\n"
 )
-GET = b"GET /next HTTP/1.1\r\n\r\n"
+GET = b"GET /next HTTP/1.1\r\nHost: a\r\n\r\n"
 SIZED = b"Content-Length: %d\r\n\r\n%s" % (len(GET), GET)
 CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n"
 
@@ -87,7 +89,7 @@ async def responses(*reads: bytes) -> bytes:
         (POST + b"Content-Length: 1\r\n" + CHUNKED, [400]),
         (POST + b"Content-Length: 1\r\n" + SIZED, [400]),
         (POST + b"Transfer-Encoding: gzip\r\n\r\n" + GET, [400]),
-        (b"CONNECT / HTTP/1.1\r\n\r\n" + GET, [400]),
+        (b"CONNECT / HTTP/1.1\r\nHost: a\r\n\r\n" + GET, [400]),
     ],
 )
 async def test_upgrade_header_is_ignored_at_any_read_boundary(sent, statuses):

@@ -51,7 +51,7 @@ def test_shutdown_does_not_wait_for_an_idle_client(run, tls):
     async def main():
         written = asyncio.Event()
         async with asyncio.timeout(20), serving(make_app([b"all"], written), **tls) as address:  # the loop waits 30 s
-            client = await asyncio.to_thread(send_request, address, tls, b"GET / HTTP/1.1\r\n\r\n")
+            client = await asyncio.to_thread(send_request, address, tls, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
             await written.wait()
         assert body(client) == b"all"
 
@@ -74,7 +74,7 @@ def test_slow_reader_gets_the_whole_response(tls, monkeypatch, chunks, stops):
 
     async def main():
         written = asyncio.Event()
-        request = b"GET / HTTP/1.1\r\n%s\r\n" % (b"" if stops else b"Connection: close\r\n")
+        request = b"GET / HTTP/1.1\r\nHost: a\r\n%s\r\n" % (b"" if stops else b"Connection: close\r\n")
         async with asyncio.timeout(60), serving(make_app(chunks, written), **tls) as address:
             client = await asyncio.to_thread(send_request, address, tls, request)
             await written.wait()
@@ -89,7 +89,7 @@ def test_slow_reader_gets_the_whole_response(tls, monkeypatch, chunks, stops):
 def test_client_that_is_still_sending_gets_its_431(tls):
     async def main():
         async with asyncio.timeout(60), serving(make_app([b""], asyncio.Event()), **tls) as address:
-            client = await asyncio.to_thread(send_request, address, tls, b"GET / HTTP/1.1\r\nLong: " + CHUNK)
+            client = await asyncio.to_thread(send_request, address, tls, b"GET / HTTP/1.1\r\nHost: a\r\nLong: " + CHUNK)
             assert b"431" in await asyncio.to_thread(body, client)
 
     uvloop.run(main())
