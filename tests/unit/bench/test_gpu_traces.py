@@ -43,7 +43,8 @@ def test_process_writes_a_trace_on_sigusr2(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setenv("PYTHONPATH", os.environ.get("PYTHONPATH", ""))
     monkeypatch.delenv(gpu_trace.TRACES_ENV, raising=False)
     gpu_trace.enable_tracing(tmp_path / "traces")
-    body = "import sys; print('ready', flush=True); sys.stdin.read()"
+    # It polls, because a signal just before a blocking read would be handled only after that read.
+    body = "import select; print('ready', flush=True)\nwhile not select.select([0], [], [], 0.1)[0]: pass"
     with subprocess.Popen(
         [sys.executable, "-c", body], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
