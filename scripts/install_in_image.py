@@ -91,7 +91,7 @@ def check_import() -> None:
     except ElasticError as error:
         sys.exit(f"The daemon cannot import vLLM in this image: {error}")
     if not has_cuda():
-        sys.exit(f"The base's torch is not built for CUDA. {USE_VLLM_IMAGE}")
+        sys.exit(f"The base's torch or vLLM is not built for CUDA. {USE_VLLM_IMAGE}")
 
 
 if __name__ == "__main__":

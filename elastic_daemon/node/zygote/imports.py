@@ -1,6 +1,7 @@
 """Import vLLM in the zygote, in an order that leaves CUDA usable for its forks."""
 
 import logging
+import multiprocessing
 import os
 import sys
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ import structlog
 
 from elastic_daemon import patches
 from elastic_daemon.errors import MANUAL_URL, ConfigError, StartError, explain_import_errors
+from elastic_daemon.settings.schema import Device, default_device
 from elastic_daemon.vllm_compat import devices
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.imports.breakable_graphs import breakable_cudagraph_imports
@@ -40,9 +42,12 @@ def import_engine(*, gpuless: bool = False) -> None:
     """
     if patches.claim("process.no_ray"):
         sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
+    # With any other method, the locks of vLLM and tqdm would start a resource tracker process for each rank.
+    multiprocessing.set_start_method("fork", force=True)
+    # These warn at every start if Triton or a GPU is missing. CPU ranks need neither, and vLLM reports both better.
+    for name in ("torch._library.triton", "torch.utils.cpp_extension", "torch.utils.flop_counter"):
+        logging.getLogger(name).setLevel(logging.ERROR)
     check_version()  # first, because the imports below fail obscurely with another vLLM version
-    # torch warns about missing Triton at every start. It is not needed on CPU, and on GPUs vLLM reports it better.
-    logging.getLogger("torch._library.triton").setLevel(logging.ERROR)
     if hidden := hide_broken_packages():
         hint = f"only multimodal models need them: see {MANUAL_URL}/docs/features/multimodal.md"
         log.info("optional_packages_unusable", errors=hidden, hint=hint)
@@ -55,6 +60,8 @@ def import_engine(*, gpuless: bool = False) -> None:
 
         lost_gpus.install()
         devices.initial_pci_addresses()
+    else:
+        os.environ[devices.VISIBLE_DEVICES_ENV] = ""  # or a CUDA build of torch would probe and use the GPUs
     with breakable_cudagraph_imports():
         import elastic_daemon.frontend.api_servers.process
         import elastic_daemon.frontend.openai_app
@@ -73,10 +80,10 @@ def import_engine(*, gpuless: bool = False) -> None:
 
 
 def has_cuda() -> bool:
-    """Return whether torch was built with CUDA."""
+    """Return whether both vLLM and torch were built for CUDA. vLLM's CPU build runs with either build of torch."""
     import torch
 
-    return torch.version.cuda is not None
+    return default_device() is Device.CUDA and torch.version.cuda is not None
 
 
 def require_cuda_uninitialized() -> None:

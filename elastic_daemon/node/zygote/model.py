@@ -102,8 +102,8 @@ def configure_model(
     directory = _download(deployment, snapshots)
     model = ConfiguredModel(deployment, checkpoint, aux_files, snapshots, directory, request.integrity_checks, packages)
     kv_pool_info = _configure_kv_pool(model) if request.kv_pool else {}
-    require_cuda_uninitialized()
     if has_cuda() and not is_gpuless():
+        require_cuda_uninitialized()
         devices.shutdown_nvml()
         if request.max_ranks != 1:
             warn_if_nvls_enabled()
