@@ -1,6 +1,7 @@
 """Capturing and destroying the graphs of vLLM's wrappers, with torch's CUDA calls recorded instead of run."""
 
 import contextlib
+import importlib.util
 import threading
 
 import pytest
@@ -8,22 +9,33 @@ import torch
 from vllm.compilation.breakable_cudagraph import BreakableCUDAGraphCapture, _BreakableEntry
 from vllm.compilation.cuda_graph import CUDAGraphEntry
 
-from elastic_daemon.rank.cuda_graphs.capture import GraphDestroyer, _PiecewiseGraph, piecewise_capture
-
 pytestmark = pytest.mark.contract
 
 DEVICE = torch.device("cuda", 3)
+SPEC = importlib.util.find_spec("elastic_daemon.rank.cuda_graphs.capture")
+graphs = importlib.util.module_from_spec(SPEC)
 
 
 @pytest.fixture
 def calls(monkeypatch):
     calls = []
-    graph = torch.cuda.CUDAGraph
-    monkeypatch.setattr(_PiecewiseGraph, "__new__", lambda cls: object.__new__(cls))
-    monkeypatch.setattr(_PiecewiseGraph, "__init__", lambda self: None)
-    monkeypatch.setattr(graph, "capture_begin", lambda _, *args: calls.append(("begin", *args)))
-    monkeypatch.setattr(graph, "capture_end", lambda _: calls.append("end"))
-    monkeypatch.setattr(graph, "reset", lambda _: calls.append("reset"))
+
+    class RecordedGraph:
+        def capture_begin(self, *args):
+            calls.append(("begin", *args))
+
+        def capture_end(self):
+            calls.append("end")
+
+        def replay(self):
+            calls.append("replay")
+
+        def reset(self):
+            calls.append("reset")
+
+    # torch's class cannot be instantiated without a GPU, so a private copy of our module derives from this one.
+    monkeypatch.setattr(torch.cuda, "CUDAGraph", RecordedGraph)
+    SPEC.loader.exec_module(graphs)
     monkeypatch.setattr(torch.cuda, "current_blas_handle", lambda: calls.append("workspace"))
     monkeypatch.setattr(torch.cuda, "set_device", calls.append)
     monkeypatch.setattr(torch.cuda, "stream", lambda _: contextlib.nullcontext())
@@ -31,13 +43,13 @@ def calls(monkeypatch):
 
 
 def compiled_piece():
-    with piecewise_capture(), torch.cuda.graph(graph := torch.cuda.CUDAGraph(), pool="pool", stream=None):
+    with graphs.piecewise_capture(), torch.cuda.graph(graph := torch.cuda.CUDAGraph(), pool="pool", stream=None):
         pass
     return CUDAGraphEntry(None, cudagraph=graph)
 
 
 def breakable_step():
-    with piecewise_capture(), BreakableCUDAGraphCapture(pool="pool") as capture:
+    with graphs.piecewise_capture(), BreakableCUDAGraphCapture(pool="pool") as capture:
         capture.add_eager([].clear)
     return _BreakableEntry(None, capture=capture)
 
@@ -73,7 +85,7 @@ def test_graphs_are_destroyed_on_their_device_but_not_during_a_capture(calls):
     full_graphs = [compiled_piece().cudagraph]
     entries = [compiled_piece(), breakable_step(), CUDAGraphEntry(None), _BreakableEntry(None)]
     calls.clear()
-    destroyer = GraphDestroyer(DEVICE)
+    destroyer = graphs.GraphDestroyer(DEVICE)
     with destroyer.paused():
         destroyer.destroy_async(full_graphs, entries)
         cleanup_threads()[-1].join(0.2)
