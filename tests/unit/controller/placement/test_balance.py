@@ -111,7 +111,9 @@ def check_respread(
     min_copies = guaranteed(placement, len(members))
     assert expert_safety(plan.placement) >= min_copies - 1
     assert EMPTY not in plan.placement.physical_to_logical()
-    for _ in range(8):  # the serving replicas may differ from the plan's estimate, so the next plan can still improve
+    # The serving replicas may differ from the plan's estimate, so the next plan can still improve. That can take nine
+    # plans if most experts are idle.
+    for _ in range(16):
         next_plan = respread(plan.placement, members, load=load, hosts=hosts)
         if not next_plan.loads:
             return
