@@ -384,6 +384,16 @@ def test_directory_and_key_permissions(installed: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize("answer", ["exit 1", "echo /root/.pyenv/bin/python", "echo /home/a/.local/bin/python"])
+def test_python_that_the_services_cannot_run_is_refused(tmp_path: Path, answer: str) -> None:
+    (python := tmp_path / "python").write_text(f"#!/bin/sh\n{answer}\n")
+    python.chmod(0o755)
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        make("install", tmp_path / "prefix", tmp_path, VENV="", PYTHON=str(python))
+    assert "PYTHON=" in failure.value.stderr
+    assert not (tmp_path / "prefix").exists()
+
+
 def test_uninstall_keeps_the_configuration(tmp_path: Path, installed: Path) -> None:
     """Install into DESTDIR as packagers do: the machine is untouched, and no file refers to DESTDIR."""
     stage, venv = tmp_path / "stage", environment(tmp_path / "venv")
