@@ -9,12 +9,12 @@
 ARG BASE
 ARG VERSION=0.3.0
 
-# Debian or Ubuntu, with Python 3.11 to 3.13 as its `python3`.
-FROM ${BASE:-docker.io/library/debian:bookworm-slim} AS cpu
-# torch.compile compiles at run time, and needs g++ and Python's headers.
+# Debian or Ubuntu, whose `python3` is Python 3.14 with venv and headers.
+FROM ${BASE:-docker.io/library/python:3.14-slim} AS cpu
+# torch.compile compiles at run time, and needs g++.
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
-        ca-certificates g++ libnuma1 python3-dev python3-venv tini \
+        ca-certificates g++ libnuma1 tini \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/archives/*.deb \
     && groupadd --gid 65532 elastic \
     && useradd --no-log-init --uid 65532 --gid 65532 --create-home elastic \

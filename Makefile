@@ -1,7 +1,7 @@
 # elastic-ep-daemon. `make` lists the targets.
 #
-# PYTHON           the interpreter to build .venv with (3.11 to 3.13; detected by default)
-# TORCH_INDEX_URL  index for torch's CPU build, if pip's configured indexes lack it
+# PYTHON           the interpreter to build .venv with (the version in .python-version; detected by default)
+# TORCH_INDEX_URL  index for torch's CPU build, if pip's configured indexes lack it; if it fails, PyPI's build is used
 # ARGS             arguments of `make serve`, `make drill`, `make chaos` and `make test-kubernetes`
 # STAGES           test stages to run (unit contract e2e chaos gpu; `make test-newer` also has simulated_cuda,
 #                  and `make test-cuda-build` has zygote configure load)
@@ -22,7 +22,7 @@ unexport ARGS
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' Makefile
 
-setup: ## build or refresh .venv (PYTHON=python3.12 picks a Python)
+setup: ## build or refresh .venv (PYTHON=/path/to/python3.14 picks an interpreter)
 	@bash scripts/setup.sh
 
 drill: setup ## kill a rank under load and report the effect on clients (ARGS="...")

@@ -28,8 +28,8 @@ been tested.
 
 ## Software
 
-The daemon needs Linux 5.3 and glibc 2.31 or newer (2.34 for GPUs on aarch64), x86_64 or aarch64, Python 3.11 to 3.13
-(also 3.14 with the extra `cuda`) and a C compiler. GPUs must be NVIDIA's: the watchdog detects faults through their
+The daemon needs Linux 5.3 and glibc 2.31 or newer (2.34 for GPUs on aarch64), x86_64 or aarch64, a C compiler and
+Python 3.14: vLLM has no build for 3.15. GPUs must be NVIDIA's: the watchdog detects faults through their
 driver, so the daemon refuses a ROCm build. It relies on vLLM's internals, so vLLM is pinned, with a lock file per extra
 in `requirements/`.
 

@@ -15,13 +15,11 @@ directory=$(cd "$1" && pwd)
 version=${2:-0.35.0}
 python=$PWD/.venv/bin/python
 installed=$("$python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
-needed=(triton==3.8.0 xgrammar==0.2.9 compressed-tensors==0.20.1) # missing from .venv, or at other versions there
-case "$version" in
-  0.35.*) needed+=(orjson==3.13.0) ;;
-  *) needed+=(meteorjson==3.13.0 huggingface-hub==2.8.0) ;;
-esac
+# These are missing from .venv, or at other versions there. A version without a lock file gets those of the latest.
+lock=$(grep -lx "vllm==$version" requirements/cuda*.txt || echo requirements/cuda-next.txt)
+mapfile -t needed < <(grep -E '^(triton|xgrammar|compressed-tensors|transformers|orjson|meteorjson)==' "$lock")
 
-"$python" -m pip download --quiet --no-deps --dest "$directory/wheel" --python-version 3.12 \
+"$python" -m pip download --quiet --no-deps --dest "$directory/wheel" \
   --platform manylinux_2_28_x86_64 --only-binary=:all: "vllm==$version"
 "$python" - "$directory" <<'PYTHON'
 import sys, zipfile

@@ -28,11 +28,8 @@ pins=$(
   grep -E '^(pytest|pluggy|iniconfig)==' requirements/dev.txt
 )
 if [[ "$pins" != "$(cat "$directory/installed.txt" 2>/dev/null)" ]]; then
-  # Prefer the Python of vLLM's image, which no other test uses.
-  base=python3.14
-  "$base" -I -c 'import ensurepip' 2>/dev/null || base=.venv/bin/python
-  printf '[cuda-build] installing into %s, with %s\n' "$directory" "$("$base" --version)"
-  "$base" -I -m venv --clear "$directory"
+  printf '[cuda-build] installing into %s\n' "$directory"
+  .venv/bin/python -I -m venv --clear "$directory"
   # pip unpacks packages serially, so several processes share the list. Python compiles the few modules that it imports.
   xargs -d '\n' -n 16 -P "$(nproc)" "$python" -I -m pip --disable-pip-version-check --no-input \
     install --quiet --no-deps --no-compile <<<"$pins"

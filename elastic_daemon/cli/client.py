@@ -77,7 +77,7 @@ def _make_verify_context(ca_file: _TlsFile | None) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=ca_file.path)
     except OSError as error:
         raise ConfigError(f"{ca_file}: {describe_os_error(error)}") from error
-    # Python 3.13 would reject a CA made by `openssl req -x509`, which curl and older versions accept.
+    # Python's default would reject a CA made by `openssl req -x509`, which curl accepts.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 

@@ -83,7 +83,7 @@ def patch_file_handlers() -> None:
 
 
 def _raise_open_error(handler: logging.FileHandler, record: logging.LogRecord) -> None:
-    """Python 3.14 catches a failure to reopen the file, and would print a traceback for every record."""
+    """Python catches a failure to reopen the file, and would print a traceback for every record."""
     if handler.stream is None and isinstance(error := sys.exception(), OSError):
         raise error
     logging.Handler.handleError(handler, record)

@@ -53,7 +53,7 @@ def _sign(name: str, key: Key, issuer: str, issuer_key: Key) -> x509.Certificate
         .not_valid_after(now + datetime.timedelta(days=1))
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(name.replace(" ", "-"))]), critical=False)
         .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
-        # Python 3.13 and later reject certificates without these extensions.
+        # Python rejects certificates without these extensions.
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
         .add_extension(

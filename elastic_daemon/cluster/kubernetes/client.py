@@ -54,7 +54,7 @@ def _make_tls_context(config: lightkube.KubeConfig) -> ssl.SSLContext:
     if (current := config.get()) is None or current.user is None:
         raise lightkube.ConfigError("there is no current context with a user")
     context = verify_cluster(current.cluster, current.user, current.abs_file, trust_env=False)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the CAs of old EKS and MicroK8s clusters
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it would reject the CAs of old EKS and MicroK8s clusters
     return context
 
 

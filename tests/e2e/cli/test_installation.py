@@ -84,7 +84,7 @@ def test_pip_installs_a_working_daemon(socket_dir):
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     options, bin_dir = {"cwd": socket_dir, "env": env}, socket_dir / "venv" / "bin"
     run(sys.executable, "-m", "venv", bin_dir.parent, **options)
-    pip, source = bin_dir / "pip", f"git+file://localhost{ROOT}"  # older versions of pip require a host
+    pip, source = bin_dir / "pip", f"git+file://{ROOT}"
     # As in scripts/setup.sh, PyTorch's index is used only if pip's configured indexes lack the CPU build.
     probe = [pip, "install", "--dry-run", "--no-deps", "torch==2.13.0+cpu"]
     has_torch = subprocess.run(probe, capture_output=True, check=False, **options).returncode == 0
