@@ -84,7 +84,8 @@ def scores(models):
     def score(path):
         tokens = torch.tensor([SCORED])
         with torch.no_grad():
-            logits = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)(tokens).logits[0, :-1]
+            model = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32, use_kernels=False)
+            logits = model(tokens).logits[0, :-1]
         return logits.log_softmax(-1).gather(1, tokens[0, 1:, None]).flatten().tolist()
 
     return {name: score(path) for name, path in models.items()}

@@ -70,7 +70,8 @@ def test_amx_mla_kernel_survives_a_kill(checkpoint_cache, tmp_path):
         streams = run_streams(cluster, prompts, during=lambda: cluster.kill(1), at_tokens=len(prompts) * TOKENS // 2)
         assert cluster.logged("request_readmitted")
         cluster.verify_experts()
-    exact, tokenizer = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
+    exact = AutoModelForCausalLM.from_pretrained(model, use_kernels=False)
+    tokenizer = AutoTokenizer.from_pretrained(model)
     for seen in streams:
         assert (seen.error, len(seen.token_ids)) == (None, TOKENS)
         tokens = torch.tensor([tokenizer.encode(seen.prompt) + seen.token_ids])
