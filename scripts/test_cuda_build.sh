@@ -37,6 +37,9 @@ if [[ "$pins" != "$(cat "$directory/installed.txt" 2>/dev/null)" ]]; then
   printf '[cuda-build] installed in %d s\n' "$SECONDS"
 fi
 
+# As in vLLM's image. Otherwise vLLM would probe NVIDIA's download server, and select kernels by its answer.
+export VLLM_HAS_FLASHINFER_CUBIN=1
+
 failed=()
 for stage in "$@"; do
   start=$SECONDS
