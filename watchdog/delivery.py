@@ -77,7 +77,7 @@ class DeliveryQueue:
             await self._client.put_verdict(update)
         except StaleEpoch:
             is_stale = True
-        except DaemonUnreachable, DaemonNotReady:
+        except (DaemonUnreachable, DaemonNotReady):
             raise
         except DaemonError as error:
             log.error("verdict_refused", id=update.id, error=str(error))
@@ -92,7 +92,7 @@ class DeliveryQueue:
             return  # enqueued again once the list is known
         try:
             await self._client.put_gpus(gpus)
-        except DaemonUnreachable, DaemonNotReady:
+        except (DaemonUnreachable, DaemonNotReady):
             self._gpus_dirty = True
             raise
         except DaemonError as error:
@@ -103,7 +103,7 @@ class DeliveryQueue:
         log.info("verdict_stale", id=update.id, epoch=update.epoch)
         try:
             bindings = await self._client.get_bindings()
-        except DaemonUnreachable, DaemonNotReady:
+        except (DaemonUnreachable, DaemonNotReady):
             self._pending.setdefault(update.target, update)
             raise
         except DaemonError as error:

@@ -1,5 +1,7 @@
 """The test's namespace and Helm releases, through kubectl and helm. Every call names its context."""
 
+from __future__ import annotations
+
 import json
 import re
 import secrets

@@ -73,7 +73,7 @@ def run_until_interrupted(work: Coroutine[Any, Any, None]) -> bool:
     """Run `work` and return True if it completed. Ctrl-C and SIGTERM cancel it, so that its cleanup runs."""
     try:
         asyncio.run(_cancel_on_sigterm(work))
-    except KeyboardInterrupt, asyncio.CancelledError:
+    except (KeyboardInterrupt, asyncio.CancelledError):
         log_progress("interrupted")
         return False
     return True

@@ -1,5 +1,7 @@
 """Runs a daemon for a benchmark, keeps it under load, and injects faults into its ranks and GPUs."""
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import contextlib

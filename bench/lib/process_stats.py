@@ -1,5 +1,7 @@
 """Reads the resource use of a daemon's processes from /proc, to find leaks."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 import re

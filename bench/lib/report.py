@@ -1,5 +1,7 @@
 """The base class of benchmark reports, with their tables, targets, JSON output and machine description."""
 
+from __future__ import annotations
+
 import operator
 import os
 import platform

@@ -1,5 +1,7 @@
 """About two dozen kinds of requests for the OpenAI and Anthropic SDKs, and the comparison of their responses."""
 
+from __future__ import annotations
+
 import json
 import math
 from collections.abc import AsyncIterator, Mapping
@@ -249,7 +251,7 @@ def responses_match(left: Any, right: Any) -> bool:
     if isinstance(left, dict) and isinstance(right, dict):
         return left.keys() == right.keys() and all(responses_match(item, right[key]) for key, item in left.items())
     if isinstance(left, list) and isinstance(right, list):
-        return len(left) == len(right) and all(map(responses_match, left, right, strict=True))
+        return len(left) == len(right) and all(map(responses_match, left, right))
     return bool(left == right)
 
 

@@ -1,5 +1,7 @@
 """Measures the requests that stock vLLM loses to one SIGKILL, and its restart time."""
 
+from __future__ import annotations
+
 import asyncio
 import os
 import shutil

@@ -95,7 +95,7 @@ def read_vocab_size(model: str | None) -> int:
     config = Path(model or BUNDLED_MODEL) / "config.json"
     try:
         return int(json.loads(config.read_text())["vocab_size"])
-    except OSError, KeyError, ValueError:
+    except (OSError, KeyError, ValueError):
         return 1000
 
 

@@ -3,6 +3,8 @@
 `trace_hook/sitecustomize.py` is the part that runs inside the server's processes.
 """
 
+from __future__ import annotations
+
 import asyncio
 import json
 import os

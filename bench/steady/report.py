@@ -1,5 +1,7 @@
 """Computes the statistics of `bench.steady` and compares the servers."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

@@ -1,5 +1,7 @@
 """The memory budget that the request bodies in one process share, from their first bytes until they are processed."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import time

@@ -30,7 +30,7 @@ class NoUpgradeProtocol(HttpToolsProtocol):
                 except httptools.HttpParserUpgrade as upgrade:
                     rest = rest[upgrade.args[0] :]
                 self._reparse_without_upgrade()
-        except httptools.HttpParserError, httptools.HttpParserUpgrade:  # CONNECT raises the latter again
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):  # CONNECT raises the latter again
             self.logger.warning(INVALID_REQUEST_MESSAGE)
             self.send_400_response(INVALID_REQUEST_MESSAGE)
 

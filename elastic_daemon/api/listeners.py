@@ -1,5 +1,7 @@
 """Listening sockets: address handling, binding, and backing off when file descriptors run out."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import errno

@@ -4,6 +4,8 @@ vLLM's loaders touch a mapped file page by page and would wait for each small re
 storage. A recovery therefore requests all the weights that it needs at once.
 """
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import json

@@ -1,5 +1,7 @@
 """The commands' client for the daemon, over the Unix socket in its runtime directory or over HTTP(S) with `--url`."""
 
+from __future__ import annotations
+
 import argparse
 import os
 import socket

@@ -4,6 +4,8 @@ Data between nodes is framed, so that a clean end differs from a broken connecti
 libraries that reconnect by themselves do not report.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import socket
@@ -87,7 +89,7 @@ async def _receive_frames(remote: asyncio.StreamReader, local: asyncio.StreamWri
         try:
             (length,) = FRAME_HEADER.unpack(await remote.readexactly(FRAME_HEADER.size))
             chunk = await remote.readexactly(length)
-        except OSError, asyncio.IncompleteReadError:
+        except (OSError, asyncio.IncompleteReadError):
             return False
         if not chunk:
             return True

@@ -1,5 +1,7 @@
 """The bodies of `/health` and `/placement`, as described in docs/api.md."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime

@@ -1,5 +1,7 @@
 """The gateway's settings."""
 
+from __future__ import annotations
+
 import ssl
 from dataclasses import dataclass, field
 from typing import NamedTuple

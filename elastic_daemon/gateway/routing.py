@@ -42,7 +42,7 @@ def identify_conversation(body: bytes) -> bytes:
         for raw in request.messages or request.input:
             if (message := msgspec.json.decode(raw, type=_Message)).role == "user":
                 return bytes(message.content)[:PREFIX_BYTES]
-    except ValueError, RecursionError:  # the daemon reports the error
+    except (ValueError, RecursionError):  # the daemon reports the error
         pass
     return body[:PREFIX_BYTES]
 

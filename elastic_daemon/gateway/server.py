@@ -167,7 +167,7 @@ class GatewayServer:
                     deadline.reschedule(started_at + MIN_UPLOAD_S + size / MIN_UPLOAD_BYTES_PER_S)
         except TimeoutError:
             raise _Refused(408, "the request body arrived too slowly") from None
-        except ConnectionError, web.RequestPayloadError:
+        except (ConnectionError, web.RequestPayloadError):
             raise ClientGone from None
         finally:
             self._uploads -= 1
@@ -194,7 +194,7 @@ class GatewayServer:
                     async for chunk in answer.content.iter_any():
                         await response.write(chunk)
                     return response
-            except ClientConnectorError, ConnectionTimeoutError:
+            except (ClientConnectorError, ConnectionTimeoutError):
                 continue
             except CONNECTION_ERRORS:
                 if response is None:

@@ -78,7 +78,7 @@ class HandshakeListener[ResultT]:
     def _advance(self, fd: int) -> None:
         try:
             result = self._shake(self._pending[fd])
-        except BlockingIOError, ssl.SSLWantReadError:
+        except (BlockingIOError, ssl.SSLWantReadError):
             pass
         except OSError:
             self._pending.pop(fd).close()

@@ -23,7 +23,7 @@ def is_own_user(connection: Any) -> bool:
         return False
     try:
         found = _look_up(connection.family, peer, local)
-    except OSError, struct.error:  # the socket is gone, or the kernel has no such lookup: scan its tables
+    except (OSError, struct.error):  # the socket is gone, or the kernel has no such lookup: scan its tables
         found = find_tcp_socket(peer, local)
     return found is not None and found.uid == os.geteuid()
 

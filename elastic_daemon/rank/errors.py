@@ -4,6 +4,8 @@ A GPU that is blamed stays out of service until an operator releases it. Errors 
 by other processes, an incompatible driver, files, the network) therefore never count as device faults.
 """
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 from typing import Final
 

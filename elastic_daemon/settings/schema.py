@@ -1,5 +1,7 @@
 """The daemon's settings, with their defaults and validation. `sources.py` loads them."""
 
+from __future__ import annotations
+
 import contextlib
 import math
 import re

@@ -8,6 +8,8 @@ Values stay in binary form until the end, so that those of several API servers c
 72 ranks each has 24,000 samples, and parsing them would delay all tokens by half a second per scrape.
 """
 
+from __future__ import annotations
+
 import re
 import sys
 from collections import defaultdict

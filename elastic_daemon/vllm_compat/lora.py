@@ -4,6 +4,8 @@ Ranks and front ends are forked from the process that holds them. A rank that st
 same weights even if the files changed, and no step depends on a disk.
 """
 
+from __future__ import annotations
+
 import hashlib
 import io
 from argparse import Namespace

@@ -142,7 +142,7 @@ class ControlServer:
         try:
             if get_stream_credentials(writer).uid == os.getuid():
                 await self._serve_peer(reader, writer)
-        except ConnectionError, InvalidMessage:
+        except (ConnectionError, InvalidMessage):
             pass
         finally:
             self._writers.discard(writer)

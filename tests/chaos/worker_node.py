@@ -1,5 +1,7 @@
 """Simulate a worker node with network, PID and mount namespaces and a private /dev/shm."""
 
+from __future__ import annotations
+
 import os
 import shutil
 import signal

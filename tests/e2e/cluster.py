@@ -1,5 +1,7 @@
 """Start a real daemon, send it load, and check its output."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import functools

@@ -1,5 +1,7 @@
 """Disaggregated prefill: a stock vLLM peer, and clients that call the prefill and decode servers as a proxy would."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import os
@@ -120,7 +122,7 @@ def stream_prefilled(
             else:
                 found = await asyncio.gather(*(prefill(client, prefill_url, prompt) for prompt in prompts))
                 await asyncio.to_thread(before)
-                seen = await asyncio.gather(*map(decode, prompts, found, strict=True))
+                seen = await asyncio.gather(*map(decode, prompts, found))
         await trigger.done()
         return list(seen)
 

@@ -1,5 +1,7 @@
 """Run the watchdog's heartbeat judge on the pages of a running daemon, ten times per second."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 import signal

@@ -3,6 +3,8 @@
 Unlike systemd, it creates no cgroup, so any process that outlives the main process was leaked by the service.
 """
 
+from __future__ import annotations
+
 import socket
 import threading
 import time

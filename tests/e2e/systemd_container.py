@@ -4,6 +4,8 @@ It has its own PID, network, mount and cgroup namespaces, and a throwaway root. 
 D-Bus.
 """
 
+from __future__ import annotations
+
 import contextlib
 import ctypes
 import os

@@ -1,5 +1,7 @@
 """An operator's machine, from which commands are run."""
 
+from __future__ import annotations
+
 import os
 import shlex
 import ssl

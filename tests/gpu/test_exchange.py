@@ -35,7 +35,7 @@ def exchange_is_correct(group, counts):
     gathered = group.device_communicator.all_gatherv(local, counts)
     summed = group.device_communicator.reduce_scatterv(gathered[0] * (group_rank + 1), counts)
     expected = [hidden, weights, ids, local[0] * sum(range(len(counts) + 1))]
-    return all(map(torch.equal, [*gathered, summed], expected, strict=True))
+    return all(torch.equal(*pair) for pair in zip([*gathered, summed], expected, strict=True))
 
 
 def run_member(pipe, aborted, port):

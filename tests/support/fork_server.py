@@ -5,6 +5,8 @@ The same holds for the daemons and zygotes that such a program starts. Tests of 
 environment variables that libraries read on import must start a real interpreter instead.
 """
 
+from __future__ import annotations
+
 import atexit
 import contextlib
 import functools

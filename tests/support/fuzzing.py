@@ -34,7 +34,7 @@ def _ignore_client_errors() -> Iterator[None]:
     """
     try:
         yield
-    except Timeout, InvalidHeader, InvalidURL:
+    except (Timeout, InvalidHeader, InvalidURL):
         pass
     except RequestsConnectionError as error:
         if not (error.args and isinstance(error.args[0], ReadTimeoutError)):  # a timeout while reading the body

@@ -1,5 +1,7 @@
 """A small Kubernetes API server on loopback: Leases, pods, evictions and access reviews in one namespace."""
 
+from __future__ import annotations
+
 import copy
 import itertools
 import json

@@ -16,7 +16,7 @@ def read(pid: int, name: str) -> str:
     """Return a file of /proc/PID, such as `cmdline`, or an empty string if the process is gone."""
     try:
         return Path(f"/proc/{pid}/{name}").read_text(encoding="utf-8", errors="surrogateescape")
-    except FileNotFoundError, ProcessLookupError:
+    except (FileNotFoundError, ProcessLookupError):
         return ""
 
 

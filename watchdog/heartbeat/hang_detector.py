@@ -17,6 +17,8 @@ against a rank. A tensor-parallel rank may wait for its TP worker, which waits f
 so its counters count against it only if all other ranks are ahead. Only the current epoch's serving ranks are compared.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from enum import StrEnum

@@ -27,7 +27,7 @@ def read_process_state(pid: int, start_time: int) -> ProcessState:
     """Return the state of the main thread of the process with this pid and start time."""
     try:
         fields = _read_proc_stat(pid)
-    except FileNotFoundError, ProcessLookupError:
+    except (FileNotFoundError, ProcessLookupError):
         return ProcessState.GONE
     except OSError:
         return ProcessState.RUNNING  # unreadable, so rely on the page alone

@@ -6,6 +6,8 @@ of Shared Memory", JACM 1993). The second read comes a microsecond later, long a
 visible, and also covers the words that a device writes outside the sequence lock.
 """
 
+from __future__ import annotations
+
 import os
 import stat
 from dataclasses import replace

@@ -1,5 +1,7 @@
 """Starting, observing and killing the NVML child processes (`child_main.py`)."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import functools
@@ -131,7 +133,7 @@ class ChildHandle:
         try:
             fields = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()
             state, used_s = fields[0].decode(), (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        except OSError, IndexError:
+        except (OSError, IndexError):
             return False
         _, call = self._page.read()
         if call is None:

@@ -4,6 +4,8 @@ A signal is either an event, which occurs at a point in time, or a condition, wh
 CLOCK_MONOTONIC seconds.
 """
 
+from __future__ import annotations
+
 import math
 from collections import deque
 from collections.abc import Collection, Mapping

@@ -5,6 +5,8 @@ and state stays in memory while the disk fails. Several nodes may share the file
 overwrites only the records that it has changed. Times are wall-clock seconds.
 """
 
+from __future__ import annotations
+
 import contextlib
 import json
 import os

@@ -1,5 +1,7 @@
 """Fault injection for simulated GPUs. A fault changes one GPU's record and posts the events that a driver would."""
 
+from __future__ import annotations
+
 import os
 import time
 from collections.abc import Callable

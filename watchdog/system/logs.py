@@ -36,7 +36,7 @@ def stderr_is_journal() -> bool:
     """Return whether stderr is still the stream that systemd connected to the journal."""
     try:
         stat = os.fstat(sys.stderr.fileno())
-    except OSError, ValueError, AttributeError:  # closed, or not a file
+    except (OSError, ValueError, AttributeError):  # closed, or not a file
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{stat.st_dev}:{stat.st_ino}"
 

@@ -4,6 +4,8 @@ No library is used: `systemd-python` and `cysystemd` link against libsystemd, an
 MONOTONIC_USEC, EXTEND_TIMEOUT_USEC and WATCHDOG_USEC.
 """
 
+from __future__ import annotations
+
 import contextlib
 import faulthandler
 import os

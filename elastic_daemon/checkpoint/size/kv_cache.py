@@ -58,7 +58,7 @@ def estimate_kv_cache(config: Mapping[str, Any], shards: int, value_bytes: int) 
             else:
                 full += _attention_values(config, shards, "global_") * value_bytes
         return KvCacheSize(full, windowed, config["sliding_window"] if windowed else 0, state)
-    except KeyError, TypeError, IndexError:
+    except (KeyError, TypeError, IndexError):
         return None
 
 

@@ -3,6 +3,8 @@
 Each GPU receives the tokens of all ranks, and kernels allocate for the case that all of a token's experts are local.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,5 +1,7 @@
 """The result of `drill --fault corrupt`, its pass criteria, and its report. Field names are the keys of `--json`."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass

@@ -1,5 +1,7 @@
 """Finds or starts the daemon under test, and kills its ranks."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import os

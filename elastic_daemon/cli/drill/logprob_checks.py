@@ -108,9 +108,7 @@ async def measure_logprob_drift(url: str, baseline: LogprobBaseline, tls: ssl.SS
         except httpx.HTTPError:
             return None
     comparable = first_difference(baseline.tokens, choice["token_ids"]) + 1
-    return max(
-        map(max_logprob_difference, baseline.logprobs[:comparable], choice["logprobs"]["top_logprobs"], strict=False)
-    )
+    return max(map(max_logprob_difference, baseline.logprobs[:comparable], choice["logprobs"]["top_logprobs"]))
 
 
 def max_logprob_difference(left: Mapping[str, float], right: Mapping[str, float]) -> float:

@@ -1,5 +1,7 @@
 """The arguments of a drill."""
 
+from __future__ import annotations
+
 import argparse
 import random
 from dataclasses import dataclass

@@ -1,5 +1,7 @@
 """The measurements of a drill, their comparison, and the report. Field names are the keys of `drill --json`."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass

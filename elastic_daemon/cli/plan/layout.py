@@ -1,5 +1,7 @@
 """How a planned group's ranks are spread over nodes, and which losses it must survive."""
 
+from __future__ import annotations
+
 import argparse
 import math
 from dataclasses import dataclass

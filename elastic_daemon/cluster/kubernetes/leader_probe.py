@@ -21,5 +21,5 @@ async def ask_leader(address: tuple[str, int]) -> ServingLeader | None:
         async with asyncio.timeout(PROBE_TIMEOUT_S), httpx.AsyncClient(verify=False, trust_env=False) as client:
             response = await client.get(local_url(*address) + LEADER_PATH)
         return msgspec.json.decode(response.raise_for_status().content, type=ServingLeader)
-    except httpx.HTTPError, msgspec.DecodeError, OSError:  # includes TimeoutError
+    except (httpx.HTTPError, msgspec.DecodeError, OSError):  # includes TimeoutError
         return None

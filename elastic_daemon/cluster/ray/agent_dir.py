@@ -1,5 +1,7 @@
 """The private directory on a Ray node through which the actor, the agent monitor and the agent share state."""
 
+from __future__ import annotations
+
 import contextlib
 import fcntl
 import os

@@ -159,7 +159,7 @@ class AgentPool:
             try:
                 if ray.get(result_ref) and node not in self._occupied_nodes:
                     self._actors.append(self._create_actor(pinned_node=node))
-            except OutOfMemoryError, WorkerCrashedError:
+            except (OutOfMemoryError, WorkerCrashedError):
                 self._scanned_nodes.discard(node)  # retry in the next scan; Ray's own retries would flood the log
             except RayError:
                 pass  # the node is gone, or lacks this package
@@ -195,7 +195,7 @@ class AgentPool:
             with httpx.Client(transport=transport, timeout=REPORT_TIMEOUT_S, trust_env=False) as client:
                 health, automation = (client.get(f"http://daemon/{path}").json() for path in ("health", "automation"))
             return GroupReport.from_health(health, automation["enabled"])
-        except httpx.TransportError, ValueError, KeyError:
+        except (httpx.TransportError, ValueError, KeyError):
             return None  # the supervisor is starting or being replaced
 
     def _scale_up(self, nodes: int) -> None:

@@ -38,7 +38,7 @@ class CertificateAuthority:
             self._key = serialization.load_pem_private_key(content, None)
             self._certificates = x509.load_pem_x509_certificates(content)
             is_ca = self._certificates[0].extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-        except ValueError, TypeError, x509.ExtensionNotFound:
+        except (ValueError, TypeError, x509.ExtensionNotFound):
             is_ca = False
         if not is_ca:
             raise ConfigError(

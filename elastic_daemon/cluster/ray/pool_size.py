@@ -1,5 +1,7 @@
 """Decides how many Ray nodes the daemon needs, and which one it gives back. It does no I/O."""
 
+from __future__ import annotations
+
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping

@@ -1,5 +1,7 @@
 """The configuration and command of the process that keeps agents running on Ray. It does not import Ray."""
 
+from __future__ import annotations
+
 import os
 import subprocess
 import sys

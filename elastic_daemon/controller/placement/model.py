@@ -1,5 +1,7 @@
 """The placement and plan types, and functions that compute their capacity and redundancy."""
 
+from __future__ import annotations
+
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

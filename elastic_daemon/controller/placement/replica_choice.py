@@ -4,6 +4,8 @@ With few tokens, a step's time is dominated by reading the weights of each exper
 of an expert therefore serves, and the others are standbys, unless its load exceeds `max_load_per_copy`.
 """
 
+from __future__ import annotations
+
 from typing import Final, NamedTuple
 
 import numpy as np

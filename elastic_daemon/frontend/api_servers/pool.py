@@ -240,7 +240,7 @@ class ApiServerPool:
         while True:
             try:
                 kind, frames = await read_packet(process.reader)
-            except asyncio.IncompleteReadError, ConnectionError:
+            except (asyncio.IncompleteReadError, ConnectionError):
                 break
             if kind is PacketType.ADD_REQUEST:
                 request: EngineCoreRequest = self._decoder.decode(frames)

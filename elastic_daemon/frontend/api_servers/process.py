@@ -123,7 +123,7 @@ class ApiServerProcess:
         while True:
             try:
                 kind, frames = await read_packet(reader)
-            except asyncio.IncompleteReadError, ConnectionError:
+            except (asyncio.IncompleteReadError, ConnectionError):
                 os._exit(1)  # the front end has died; an exception would make uvicorn flood the log with tracebacks
             if kind is PacketType.OUTPUTS:
                 self._client.on_outputs(frames)

@@ -215,7 +215,7 @@ def _add_retry_after(send: Send) -> Send:
 def _with_parsed_body(scope: Scope, body: Body) -> Scope:
     try:
         return {**scope, PARSED_BODY_KEY: parse_json(body.join())}
-    except ValueError, RecursionError:  # the route reports the error
+    except (ValueError, RecursionError):  # the route reports the error
         return scope
 
 

@@ -1,5 +1,7 @@
 """JSON request bodies: limits that are checked without parsing, and a single parse shared with FastAPI's routes."""
 
+from __future__ import annotations
+
 import codecs
 import json
 import re
@@ -156,7 +158,7 @@ def parse_json(body: bytes) -> Any:
     """Parse like `json.loads`, in a fifth of the time. Raise ValueError or RecursionError."""
     try:
         return msgspec.json.decode(body)
-    except msgspec.DecodeError, UnicodeDecodeError:  # msgspec is stricter: it rejects NaN and a BOM, for example
+    except (msgspec.DecodeError, UnicodeDecodeError):  # msgspec is stricter: it rejects NaN and a BOM, for example
         return json.loads(body)
 
 

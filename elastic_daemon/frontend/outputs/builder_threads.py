@@ -1,5 +1,7 @@
 """Runs the long steps of vLLM's response builders in threads, which the interpreter preempts for the event loop."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import contextvars

@@ -1,5 +1,7 @@
 """Makes the ids and timestamps in a response depend on a seed, so that a replay repeats them."""
 
+from __future__ import annotations
+
 import hashlib
 import importlib
 import random

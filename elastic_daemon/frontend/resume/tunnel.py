@@ -1,5 +1,7 @@
 """The outermost ASGI middleware: it serves requests from a gateway, as `wire/tunnel.py` describes."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import hmac

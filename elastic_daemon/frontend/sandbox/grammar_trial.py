@@ -56,7 +56,7 @@ def try_grammar(state: State, structured: StructuredOutputsParams) -> AcceptedGr
         del grammar
         matcher_bytes = max(with_matcher - _allocated_bytes(), 0)
         _walk(_run_in_compile_thread(compile_grammar), _backends[name])  # as a second choice, from the backend's cache
-    except VLLMValidationError, MemoryError:
+    except (VLLMValidationError, MemoryError):
         raise
     except Exception as error:  # each library has its own errors
         raise VLLMValidationError(f"the grammar cannot be compiled: {error}") from error

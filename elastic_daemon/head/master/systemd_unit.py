@@ -110,6 +110,6 @@ def _systemctl(*args: str) -> list[str] | None:
             text=True,
             timeout=SYSTEMCTL_TIMEOUT_S,
         )
-    except OSError, subprocess.SubprocessError:
+    except (OSError, subprocess.SubprocessError):
         return None
     return output.splitlines()

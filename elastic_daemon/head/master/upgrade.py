@@ -4,6 +4,8 @@ Other supervisors are forks of the master process and so run its code. The succe
 while the old supervisor keeps running, and inherits the shared state as file descriptors.
 """
 
+from __future__ import annotations
+
 import json
 import os
 import signal

@@ -62,7 +62,7 @@ class KeyValueStore:
             if await client.read(1 + len(MAGIC)) == bytes([Query.VALIDATE]) + MAGIC:
                 while True:
                     client.send(await self._answer(Query(ord(await client.read(1))), client))
-        except OSError, EOFError, ValueError, KeyError, struct.error:
+        except (OSError, EOFError, ValueError, KeyError, struct.error):
             pass
         finally:
             self._cancel_wait(client)

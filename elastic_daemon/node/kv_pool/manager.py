@@ -43,7 +43,7 @@ def estimate_demand(runtime: RuntimePaths, request: Configure, model: ModelInfo,
         size = read_model_size(Path(model.directory or os.devnull))
         weight_bytes = int(size.bytes_with(model.slots))
         copy_bytes = int(min(size.experts, ranks * model.slots) * size.layers * size.expert_bytes)
-    except ConfigError, PlacementError:  # an unknown layout: assume that each rank holds everything
+    except (ConfigError, PlacementError):  # an unknown layout: assume that each rank holds everything
         weight_bytes = copy_bytes = sum(file.size for file in model.files.values())
     on_cpu = request.device is Device.CPU
     copy_bytes = copy_bytes if is_memory_backed(runtime.stable_path) else 0

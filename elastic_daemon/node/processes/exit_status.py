@@ -65,7 +65,7 @@ def read_exit_reason(pid: int) -> str | None:
     try:
         state, *_, code = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         status = int(code)
-    except OSError, ValueError:
+    except (OSError, ValueError):
         return None
     if not status or status in _STOP_SIGNALS or state in _STOPPED_STATES:
         return None

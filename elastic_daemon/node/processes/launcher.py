@@ -1,5 +1,7 @@
 """Starts the zygote with the right environment, and provides handles to it and to the processes that it forks."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import ctypes

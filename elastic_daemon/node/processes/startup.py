@@ -93,7 +93,7 @@ class SigtermGrace:
         try:
             read_fd, write_fd = os.pipe()
             threading.Thread(target=self._watch_signals, args=(read_fd,), name="sigterm-grace", daemon=True).start()
-        except OSError, RuntimeError:  # out of descriptors or threads: any SIGTERM kills the rank
+        except (OSError, RuntimeError):  # out of descriptors or threads: any SIGTERM kills the rank
             return
         os.set_blocking(write_fd, False)
         signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)

@@ -204,7 +204,7 @@ def is_listening(path: str) -> bool:
         client.setblocking(False)
         try:
             client.connect(path)
-        except ConnectionRefusedError, FileNotFoundError:
+        except (ConnectionRefusedError, FileNotFoundError):
             return False
         except OSError:  # the listener is busy, uses another socket type, or denies access
             return True

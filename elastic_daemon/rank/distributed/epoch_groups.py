@@ -5,6 +5,8 @@ once per process, and every epoch binds it to new process groups, one for CPU te
 regroup then leaves no stale references inside vLLM.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 from collections.abc import Iterator, Sequence

@@ -7,6 +7,8 @@ An abort stops the kernels within milliseconds, then takes half a second to free
 recovery needs only the first part, so the next communicator is created while the previous one is torn down.
 """
 
+from __future__ import annotations
+
 import contextlib
 import threading
 import time
@@ -126,7 +128,7 @@ def connect_interruptible(
     pending = PendingCommunicator()
     try:
         group = run_interruptible(lambda: connect(pending), is_aborted, "nccl-connect")
-    except RuntimeError, PeerLost:
+    except (RuntimeError, PeerLost):
         pending.cancel()
         raise
     assert pending.abort_handle is not None

@@ -83,6 +83,6 @@ def _is_broken(store: Store, is_aborted: Callable[[], bool]) -> bool:
             probe()
         else:
             wait_interruptible(future, is_aborted)
-    except RuntimeError, PeerLost:
+    except (RuntimeError, PeerLost):
         return True
     return False

@@ -6,6 +6,8 @@ the same index to agree on token counts. A fence may find a rank's shards in dif
 is replaced in every epoch.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any

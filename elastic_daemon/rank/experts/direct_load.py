@@ -5,6 +5,8 @@ share the GIL, so they only read, in few large calls, ahead of the main thread. 
 would reach a tenth of the throughput, because the GPU would wait for every page fault.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import time

@@ -5,6 +5,8 @@ under old tables, and wrong output. Here a layer's weights are overwritten only 
 table is committed with them. A rank's local expert map therefore always matches its slots.
 """
 
+from __future__ import annotations
+
 import math
 import time
 from collections import Counter

@@ -8,6 +8,8 @@ So a kernel keeps the group that it was built for. If a group has more slots tha
 smaller one.
 """
 
+from __future__ import annotations
+
 import copy
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager

@@ -11,6 +11,8 @@ A `ReplayLoadPlan` serves kernels that transform their weights. It repeats the l
 which usually only pass a tensor or a slice of it. It is recorded with another expert than it is verified with.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 from collections.abc import Iterable, Mapping

@@ -5,6 +5,8 @@ step that the watchdog has seen, on every rank that it reaches. So can the first
 first step after a loss, in which all requests are new to the worker.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

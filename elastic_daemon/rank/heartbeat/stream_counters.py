@@ -5,6 +5,8 @@ is enqueued before and after each collective (CUDA driver API, "Stream Memory Op
 so it cannot be part of a CUDA graph: all collectives of a graph are counted at once, before and after its replay.
 """
 
+from __future__ import annotations
+
 import contextlib
 import ctypes
 import mmap

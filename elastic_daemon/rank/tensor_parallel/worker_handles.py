@@ -255,5 +255,5 @@ def iter_messages(connection: Connection) -> Iterator[Any]:
     while True:
         try:
             yield connection.recv()
-        except EOFError, OSError:
+        except (EOFError, OSError):
             return

@@ -7,6 +7,8 @@ Other memory is allocated in each step: for the gathered tokens, and everything 
 That cannot be reserved, so a group is refused if it would not fit.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 from collections.abc import Callable, Iterable

@@ -3,6 +3,8 @@
 Every new process, on every node, reads these files again.
 """
 
+from __future__ import annotations
+
 import hashlib
 import importlib.util
 import os

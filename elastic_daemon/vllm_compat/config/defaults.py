@@ -161,7 +161,7 @@ def _strip_removed_passes(text: str) -> str:
         config = json.loads(text)
         passes = config["pass_config"]
         removed = [name for name in REMOVED_PASSES if name in passes]
-    except ValueError, KeyError, TypeError:
+    except (ValueError, KeyError, TypeError):
         return text  # vLLM reports invalid values itself.
     for name in removed:
         del passes[name]

@@ -12,6 +12,8 @@ A producer is unaffected by aborts, because it lends only the blocks of finished
 Import this module only when the connector is configured: it loads NIXL.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import os

@@ -71,7 +71,7 @@ class BlockSaver:
         """Return how many tokens of the requests that use the pool are stored, and how many are computed."""
         users = [progress for progress in self._progress.values() if progress.due_at > self._min_tokens]
         computed = [progress.request.num_computed_tokens for progress in users]
-        return sum(map(min, (progress.stored_tokens for progress in users), computed, strict=True)), sum(computed)
+        return sum(map(min, (progress.stored_tokens for progress in users), computed)), sum(computed)
 
     def on_step_scheduled(self, num_scheduled_tokens: Mapping[str, int]) -> None:
         due = []

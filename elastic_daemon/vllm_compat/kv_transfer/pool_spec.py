@@ -1,5 +1,7 @@
 """The KV pool as a medium of vLLM's offloading connector: its spec, its manager and its worker."""
 
+from __future__ import annotations
+
 import hashlib
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -173,7 +175,7 @@ class PoolWorker(OffloadingWorker):
     def submit_load(self, job_id: int, src_spec: PoolLoadSpec, *_: Any) -> bool:
         """Load, and report success in any case, because vLLM 0.32 asserts it. The connector reads `failed_jobs`."""
         started = time.monotonic()
-        copies = list(map(BlockCopy, src_spec.groups, src_spec.block_ids, src_spec.locations, strict=True))
+        copies = [BlockCopy(*row) for row in zip(src_spec.groups, src_spec.block_ids, src_spec.locations, strict=True)]
         if not self.load(copies):
             self.failed_jobs.add(job_id)
         size = len(copies) * self._io.layout.block_bytes

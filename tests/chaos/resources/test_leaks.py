@@ -1,5 +1,7 @@
 """No resource leaks across regroups, and nothing outlives the daemon."""
 
+from __future__ import annotations
+
 import json
 import os
 import signal

@@ -94,8 +94,8 @@ def test_a_load_restores_the_stored_pages_and_changes_nothing_else(
     pool.create_segment("a.kv", 1 << 16)
     locations = pool.reserve("request", [bytes([key]) for key in range(5)], range(5)).values()
     groups = (list(source.groups) * 5)[:5]
-    stores = list(map(BlockCopy, groups, [11, 0, 4, 5, 2], locations, strict=True))
-    loads = list(map(BlockCopy, groups, [3, 11, 1, 0, 8], locations, strict=True))
+    stores = list(map(BlockCopy, groups, [11, 0, 4, 5, 2], locations))
+    loads = list(map(BlockCopy, groups, [3, 11, 1, 0, 8], locations))
     expected.memory.copy_(target.memory)
     for store, load in zip(stores, loads, strict=True):
         for new, old in zip(expected.pages(*load[:2]), source.pages(*store[:2]), strict=True):

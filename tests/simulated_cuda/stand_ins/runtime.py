@@ -1,5 +1,7 @@
 """Streams, events, memory statistics and driver calls of a device that finishes all work as it is queued."""
 
+from __future__ import annotations
+
 import ctypes
 import enum
 import functools

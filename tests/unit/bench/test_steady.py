@@ -193,7 +193,7 @@ async def fake_server(response, bodies, get_recovery_causes=None):
                 length = int(head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0])
                 bodies.append(await reader.readexactly(length))
                 writer.write(response)
-        except asyncio.IncompleteReadError, ConnectionError:
+        except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:

@@ -1,5 +1,7 @@
 """Connections between nodes: authentication, relaying, and telling a broken link from a clean end."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import ctypes

@@ -1,5 +1,7 @@
 """A scripted stand-in for the supervisor, ranks and front end, for testing one controller rule at a time."""
 
+from __future__ import annotations
+
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any

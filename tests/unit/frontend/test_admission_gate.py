@@ -31,7 +31,7 @@ pytestmark = pytest.mark.long
 def try_parse(body: bytes) -> Any:
     try:
         return parse_json(body)
-    except ValueError, RecursionError:
+    except (ValueError, RecursionError):
         return None
 
 

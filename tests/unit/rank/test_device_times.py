@@ -1,5 +1,7 @@
 """Step times from CUDA events around collectives, on a simulated stream."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

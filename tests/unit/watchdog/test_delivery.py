@@ -1,5 +1,7 @@
 """The order and retries of deliveries to the daemon, and the HTTP client that they use."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

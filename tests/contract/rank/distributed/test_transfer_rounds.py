@@ -46,7 +46,7 @@ class TransferRank(GroupRank):
         received = transfer.exchange(sends, receives, max_send_bytes)
         assert not any(part.any() for tensors in receives for part in tensors), "nothing is written before the commit"
         received.commit()
-        return all(map(torch.equal, chain(*receives), chain(*expected), strict=True)), sizes
+        return all(torch.equal(*pair) for pair in zip(chain(*receives), chain(*expected), strict=True)), sizes
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=PLANS)

@@ -188,7 +188,7 @@ def main(scratch, initial_size, kernel, *flags):
             with worker.groups.warmup_mode(group_rank, group_size):
                 worker.apply_placement(initial(deployment.experts, len(layers), range(group_size), plan.slots))
                 expected = [output * (member == group_rank) for member in range(group_size) for output in local_outputs]
-                if not all(map(_is_close, outputs(worker, local, group_size), expected, strict=True)):
+                if not all(_is_close(*pair) for pair in zip(outputs(worker, local, group_size), expected, strict=True)):
                     report["wrong"].append([group_rank, group_size])
                 worker.model_runner._dummy_run(MAX_TOKENS, skip_eplb=True)
         with set_current_vllm_config(worker.vllm_config):

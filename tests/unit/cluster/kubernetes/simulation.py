@@ -1,5 +1,7 @@
 """Real `LeaderElection` objects against an API server in memory, on an event loop with a virtual clock."""
 
+from __future__ import annotations
+
 import asyncio
 import itertools
 import random

@@ -6,6 +6,8 @@ Nodes may be cut off for a while. Each head admits and drops them with the real 
 no terms, and an operator moves the address.
 """
 
+from __future__ import annotations
+
 import heapq
 import itertools
 import os

@@ -6,6 +6,8 @@ sending messages. The machine may stall and the supervisor may die, even between
 poison rank or request, which fails every step without killing a process.
 """
 
+from __future__ import annotations
+
 import heapq
 import random
 from collections.abc import Callable, Mapping

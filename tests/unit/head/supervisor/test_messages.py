@@ -1,5 +1,7 @@
 """The supervisor's message handling, with fake children on a real socket and a fake controller."""
 
+from __future__ import annotations
+
 import asyncio
 import socket
 import sys

@@ -1,5 +1,7 @@
 """Fake NVML children and a fake driver for NvmlMonitor, stepped in simulated time."""
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
