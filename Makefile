@@ -1,10 +1,10 @@
 # elastic-ep-daemon. `make` lists the targets.
 #
-# PYTHON           the interpreter to build .venv with (the version in .python-version; detected by default)
+# PYTHON           the interpreter to build .venv with (3.12 to 3.14; the newest one by default)
 # TORCH_INDEX_URL  index for torch's CPU build, if pip's configured indexes lack it; if it fails, PyPI's build is used
 # ARGS             arguments of `make serve`, `make drill`, `make chaos` and `make test-kubernetes`
 # STAGES           test stages to run (unit contract e2e chaos gpu; `make test-newer` also has simulated_cuda,
-#                  and `make test-cuda-build` has zygote configure load)
+#                  and `make test-cuda-build` has zygote store configure load)
 # PYTEST_ARGS      more pytest arguments
 # REQUIRE_TOOLS    1: fail tests whose external program is missing (docs/contributing.md)
 # PREFIX, SYSCONFDIR, DESTDIR, VENV   for `make install`: see scripts/install.sh
@@ -43,10 +43,10 @@ test: setup ## run the static checks and the fast tests (10 minutes on 2 cores)
 test-all: setup ## run the static checks and every test; required before a release
 	@bash scripts/test_all.sh
 
-test-newer: setup ## repeat the version-dependent tests with vLLM 0.35 and 0.36, on CPU
+test-newer: setup ## repeat the version-dependent tests with vLLM 0.36, on CPU
 	@bash scripts/test_newer.sh
 
-test-cuda-build: setup ## check the daemon with vLLM's CUDA build, without a GPU (9 GB; STAGES=zygote is quick)
+test-cuda-build: setup ## check the daemon with vLLM's CUDA build, without a GPU (18 GB; STAGES=zygote is quick)
 	@bash scripts/test_cuda_build.sh $(STAGES)
 
 test-multimodal: setup ## test multimodal models, with a private copy of torchvision

@@ -88,7 +88,6 @@ def worker_patches() -> Iterator[Check]:
         quantization.install,
         exact_sums.install,
         batch_invariance.encode_items_separately,
-        batch_invariance.mask_top_p_per_row,
     ):
         yield f"{install.__module__}.{install.__name__}", install
     yield "NCCL's channels", lambda: enter(batch_invariance.nccl_channels_unpinned)

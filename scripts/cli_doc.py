@@ -1,5 +1,7 @@
 """Generate docs/cli.md from the argument parsers of elastic-daemon and elastic-watchdog."""
 
+from __future__ import annotations
+
 import argparse
 import re
 import sys

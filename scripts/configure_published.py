@@ -20,7 +20,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import traceback
 from collections.abc import Callable, Iterator
@@ -76,9 +75,8 @@ def build_stub(directory: Path) -> None:
 
 
 def driver_functions() -> Iterator[str]:
-    site = Path(sysconfig.get_path("platlib"))
     for pattern in ("vllm/*.so", "torch/lib/*.so", "nixl*/*.so", "triton/backends/nvidia/*.c"):
-        for file in site.glob(pattern):
+        for file in (file for site in sys.path for file in Path(site).glob(pattern)):
             boundary = rb"\b" if file.suffix == ".c" else rb"\0"
             names = re.findall(boundary + rb"(cu[A-Z][A-Za-z0-9]+(?:_v\d)?)\b", file.read_bytes())
             yield from (name.decode() for name in names)
@@ -149,7 +147,6 @@ def configure_one(published: Published, scratch: Path) -> int:
     from elastic_daemon.frontend.dry_run import dry_run_app
     from elastic_daemon.head.supervisor.start_policy import make_configure_request
     from elastic_daemon.node.zygote.imports import require_cuda_uninitialized
-    from elastic_daemon.vllm_compat.by_version import VLLM
     from elastic_daemon.vllm_compat.config.build import build_deployment
 
     outcome = published.outcome()
@@ -166,7 +163,6 @@ def configure_one(published: Published, scratch: Path) -> int:
                 request.ranks_per_gpu,
                 request.max_ranks,
             ),
-            experimental=not VLLM.scaled_down_models_tested,
             single_node=request.single_node,
         )
         dry_run_app(deployment)

@@ -1,5 +1,7 @@
 """Generate docs/flags.md from the daemon's tables of vLLM flags, and from the flags that tests use."""
 
+from __future__ import annotations
+
 import argparse
 import ast
 import sys
@@ -22,7 +24,6 @@ from elastic_daemon.settings.vllm_flags import (
     IGNORED_FLAGS,
     PARTLY_SUPPORTED_FLAGS,
     SECURITY_FLAGS,
-    SINCE_0_35,
     SINCE_0_36,
     SUPPORTED_SERVER_FLAGS,
     UNSUPPORTED_BY_DEVICE,
@@ -143,8 +144,8 @@ def _passed() -> Iterator[str]:
     )
     yield "## Version differences"
     yield paragraph(
-        f"""New in vLLM 0.35: {_spans(listed & SINCE_0_35)}. Removed in 0.35, and ignored by the daemon there:
-        `disable-cascade-attn`, `mamba-cache-mode` and the variable `VLLM_USE_V2_MODEL_RUNNER`. New in 0.36:
+        f"""vLLM 0.36 has removed `disable-cascade-attn`, `mamba-cache-mode` and the variable
+        `VLLM_USE_V2_MODEL_RUNNER`, so the daemon ignores them there. vLLM 0.32, on CPU, lacks
         {_spans(listed & SINCE_0_36)}."""
     )
     yield "## Tested flags"

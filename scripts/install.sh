@@ -8,7 +8,7 @@
 # DESTDIR     staging root for packagers; no installed file refers to it
 # VENV        an existing environment with the daemon; by default, one for NVIDIA GPUs is created in
 #             PREFIX/lib/elastic-daemon/venv
-# PYTHON      the Python that creates it (the version in .python-version)
+# PYTHON      the Python that creates it (the version in .python-version, or else python3)
 # SYSTEMD     the systemd version of the target (default: this machine's)
 #
 # This only copies files. It prints the remaining steps.
@@ -18,7 +18,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 PREFIX="${PREFIX:-/usr/local}"
 SYSCONFDIR="${SYSCONFDIR:-/etc}"
 DESTDIR="${DESTDIR:-}"
-PYTHON="${PYTHON:-python$(<.python-version)}"
+PYTHON="${PYTHON:-$(command -v "python$(<.python-version)" || echo python3)}"
 SYSTEMD="${SYSTEMD:-$(systemctl --version 2>/dev/null | sed -n '1s/^systemd \([0-9]*\).*/\1/p' || true)}"
 
 BINDIR="$PREFIX/bin"
@@ -102,7 +102,7 @@ remove_documents() {
 make_venv() {
   local base
   base=$("$PYTHON" -I -c 'import os, sys; print(os.path.realpath(sys._base_executable))') ||
-    fail "$PYTHON does not run: install Python $(<.python-version), or name it with PYTHON="
+    fail "$PYTHON does not run: install Python 3.12 to $(<.python-version), or name it with PYTHON="
   # uv and pyenv install there by default.
   if [[ "$base" == /root/* || "$base" == /home/* ]]; then
     fail "$base is in a home directory, which the services cannot read: name another Python with PYTHON="

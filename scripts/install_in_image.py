@@ -9,11 +9,14 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from importlib import metadata
 from pathlib import Path
 from typing import Final
 
+from packaging.requirements import Requirement
+
+FROM_BASE: Final = ("torch", "vllm")
 FLASHINFER_LIBRARIES: Final = ("cudart", "cuda", "nvrtc", "cublas", "cublasLt")
 """What FlashInfer links when it compiles the attention, GEMM and MoE kernels that the image does not include."""
 USE_VLLM_IMAGE: Final = "For the target `cuda`, BASE must be vLLM's image or derive from it: see docs/kubernetes.md"
@@ -28,39 +31,32 @@ def installed_version(name: str) -> str | None:
         return None
 
 
-def choose_extra(extras: Mapping[str, Sequence[str]], get_version: GetVersion) -> str:
-    """Return the CUDA extra whose exact pins, vLLM and torch, are installed. Exit if there is none."""
-    pins = {
-        extra: dict(line.split("==") for line in lines if "==" in line)
-        for extra, lines in extras.items()
-        if extra.startswith("cuda")
-    }
-    found = {name: (get_version(name) or "(missing)").partition("+")[0] for name in pins["cuda"]}
-    for extra, wanted in pins.items():
-        if wanted == found:
-            return extra
-
-    def describe(versions: Mapping[str, str]) -> str:
-        return " with ".join(f"{name} {version}" for name, version in versions.items())
-
-    supported = ", or ".join(map(describe, pins.values()))
-    sys.exit(f"The base has {describe(found)}, but the daemon needs {supported}. {USE_VLLM_IMAGE}")
+def check_base(extra: Iterable[Requirement], get_version: GetVersion) -> None:
+    """Exit unless the base's vLLM and torch satisfy the extra."""
+    for wanted in extra:
+        found = get_version(wanted.name)
+        if wanted.name in FROM_BASE and (found is None or found not in wanted.specifier):
+            sys.exit(
+                f"The base has {wanted.name} {found or '(missing)'}, but the daemon needs {wanted}. {USE_VLLM_IMAGE}"
+            )
 
 
 def constraints(lock: Iterable[str], get_version: GetVersion) -> Iterator[str]:
     """Hold each package of a lock file at the version of the base, or at the locked version if the base lacks it."""
     for line in lock:
-        name, _, locked = line.partition("#")[0].strip().partition("==")
+        pin = line.partition("#")[0].strip()
+        name, _, locked = pin.partition("==")
         if locked:
-            yield f"{name}=={get_version(name) or locked}"
+            yield f"{name}=={version}" if (version := get_version(name)) else pin
 
 
 def install(source: Path, version: str) -> None:
     extras = tomllib.loads((source / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    extra = choose_extra(extras, installed_version)
+    extra = list(map(Requirement, extras["cuda"]))
+    check_base(extra, installed_version)
     # pip must not resolve vLLM and torch: vLLM's image overrides torch's pin of NCCL, and pip would undo that.
-    others = [line for line in extras[extra] if "==" not in line]
-    lock = (source / "requirements" / f"{extra}.txt").read_text().splitlines()
+    others = [str(wanted) for wanted in extra if wanted.name not in FROM_BASE]
+    lock = (source / "requirements" / "cuda-without-torch.txt").read_text().splitlines()
     held = source / "constraints.txt"
     held.write_text("\n".join(constraints(lock, installed_version)))
     pip = [sys.executable, "-m", "pip", "install", "--no-cache-dir", "--no-build-isolation", "-c", str(held)]

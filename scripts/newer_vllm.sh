@@ -12,12 +12,11 @@ if (($# < 1)); then
 fi
 mkdir -p "$1"
 directory=$(cd "$1" && pwd)
-version=${2:-0.35.0}
+version=${2:-0.36.0}
 python=$PWD/.venv/bin/python
 installed=$("$python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
-# These are missing from .venv, or at other versions there. A version without a lock file gets those of the latest.
-lock=$(grep -lx "vllm==$version" requirements/cuda*.txt || echo requirements/cuda-next.txt)
-mapfile -t needed < <(grep -E '^(triton|xgrammar|compressed-tensors|transformers|orjson|meteorjson)==' "$lock")
+# These are missing from .venv, or at other versions there.
+mapfile -t needed < <(grep -hE '^(triton|xgrammar|compressed-tensors|transformers|meteorjson)==' requirements/cuda*.txt)
 
 "$python" -m pip download --quiet --no-deps --dest "$directory/wheel" \
   --platform manylinux_2_28_x86_64 --only-binary=:all: "vllm==$version"

@@ -8,7 +8,7 @@
 #   slow           slow tests, except those of the next two suites
 #   multimodal     tests that need torchvision
 #   serial         tests that need every core, one at a time
-#   vllm-VERSION   tests marked `newer_vllm`, and the stage simulated_cuda; scripts/test_newer.sh sets up the environment
+#   newer          tests marked `newer_vllm`, and the stage simulated_cuda; scripts/test_newer.sh sets up the environment
 #
 #   --with-checks  run scripts/check.sh in parallel with the first stage
 #   --ci           run only the tests marked `ci`
@@ -59,7 +59,7 @@ case "$suite" in
     markers=serial suite_stages=chaos
     PARALLELISM[chaos]=""
     ;;
-  vllm-*) markers=newer_vllm suite_stages="contract e2e chaos simulated_cuda" ;;
+  newer) markers=newer_vllm suite_stages="contract e2e chaos simulated_cuda" ;;
   *)
     printf '[test] unknown suite or option: %s\n' "$suite" >&2
     exit 2
@@ -119,7 +119,7 @@ for stage in "${stages[@]}"; do
   if [[ "$stage" == simulated_cuda ]]; then
     # The stand-ins take effect on import, so pytest starts a fork server of its own.
     selection="" environment=(-u TESTS_FORK_SERVER SIMULATED_CUDA=1)
-  elif [[ "$suite" == vllm-* ]]; then
+  elif [[ "$suite" == newer ]]; then
     # Collect only the files that use the marker: some others import modules that a newer vLLM no longer has.
     mapfile -t paths < <(grep -rl --include='test_*.py' 'mark\.newer_vllm' "tests/$stage" | sort)
     if ((${#paths[@]} == 0)); then continue; fi

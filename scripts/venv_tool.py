@@ -81,15 +81,17 @@ def compile_packages() -> int:
 
 
 def verify(requirement_files: list[str]) -> int:
-    import platform
+    from packaging.requirements import Requirement
 
     failures = 0
     for name in requirement_files:
         for line in Path(name).read_text(encoding="utf-8").splitlines():
-            pin, _, marker = line.split("#")[0].partition(";")
-            if not pin.strip() or ("x86_64" in marker and platform.machine() != "x86_64"):
+            if not (pin := line.partition("#")[0].strip()):
                 continue
-            package, _, pinned = pin.strip().partition("==")
+            wanted = Requirement(pin)
+            if wanted.marker and not wanted.marker.evaluate():
+                continue
+            package, pinned = wanted.name, str(wanted.specifier).removeprefix("==")
             try:
                 installed = metadata.version(package)
             except metadata.PackageNotFoundError:

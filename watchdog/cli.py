@@ -1,5 +1,7 @@
 """The `elastic-watchdog` command line: `run`, `status`, `simulate`, `device-plugin` and `completion`."""
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import json

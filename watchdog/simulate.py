@@ -1,5 +1,7 @@
 """`elastic-watchdog simulate`: inject faults into the simulated GPUs of a daemon that runs with `--device cpu`."""
 
+from __future__ import annotations
+
 import argparse
 import json
 from collections.abc import Callable, Iterator

@@ -4,13 +4,12 @@ A replay computes the keys and values of all earlier tokens in one prefill inste
 last bits of sums, and can flip a near-tie.
 """
 
-import os
 import uuid
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from bench.gpu_drill.session import V2_RUNNER_ENV, DaemonSession
+from bench.gpu_drill.session import DaemonSession
 from bench.gpu_drill.token_diff import TokenChange, find_token_change
 from bench.lib.servers import http_client
 from elastic_daemon.cli.drill.load import run_streams
@@ -28,7 +27,7 @@ def is_resumable(sampling: Sampling, device: str) -> bool:
     """
     if sampling.kind == "greedy":
         return True
-    return sampling.kind == "seeded" and device == "cuda" and os.environ.get(V2_RUNNER_ENV, "1") != "0"
+    return sampling.kind == "seeded" and device == "cuda"
 
 
 async def resume_and_compare(

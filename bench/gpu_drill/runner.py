@@ -6,7 +6,7 @@ import math
 import os
 import time
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,7 +15,7 @@ import psutil
 
 from bench.gpu_drill.parts import PARTS, STARTUP_ESTIMATE_S, Part, merge_flags
 from bench.gpu_drill.results import INTERRUPTED, PASSED, REFUSED, PartResult, result_path, write_result
-from bench.gpu_drill.session import V2_RUNNER_ENV, ConfigRejectedError, DaemonSession, DrillConfig, start_session
+from bench.gpu_drill.session import ConfigRejectedError, DaemonSession, DrillConfig, start_session
 from bench.lib import deployment, nvml
 from bench.lib.cli import log_progress
 from bench.lib.report import Machine, steal_fraction
@@ -24,7 +24,7 @@ from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import ProgressDisplay
 from elastic_daemon.errors import ElasticError
 
-RECORDED_ENV_VARS = (V2_RUNNER_ENV, "VLLM_BATCH_INVARIANT", "NCCL_MULTI_RANK_GPU_ENABLE", "VLLM_NCCL_SO_PATH")
+RECORDED_ENV_VARS = ("VLLM_BATCH_INVARIANT", "NCCL_MULTI_RANK_GPU_ENABLE", "VLLM_NCCL_SO_PATH")
 PART_ERRORS = (*deployment.RUN_ERRORS, KeyError, OSError)
 SHUTDOWN_RESERVE_S = 20.0
 """The part of the budget that is kept for stopping the daemon and writing results."""
@@ -142,7 +142,7 @@ class DrillRunner:
             "gpu": driver.name if driver else "",
             "driver": driver.version if driver else "",
             "versions": {**machine.versions, **nvml.nccl_versions()},
-            "cell": describe_matrix_cell(flags, os.environ, self.config.sampling),
+            "cell": describe_matrix_cell(flags, self.config.sampling),
             "setting": asdict(self.config),
             "flags": list(flags),
             "environment": {name: os.environ[name] for name in RECORDED_ENV_VARS if name in os.environ},
@@ -159,13 +159,12 @@ def _to_timeout(seconds: float) -> float | None:
     return None if seconds == math.inf else max(1.0, seconds)
 
 
-def describe_matrix_cell(flags: tuple[str, ...], environment: Mapping[str, str], sampling: str = "greedy") -> str:
-    """Describe the model runner, scheduling, CUDA graph, EPLB and sampling modes of a run."""
-    runner = {"0": "V1", "1": "V2"}.get(environment.get(V2_RUNNER_ENV, ""), "default runner")
+def describe_matrix_cell(flags: tuple[str, ...], sampling: str = "greedy") -> str:
+    """Describe the scheduling, CUDA graph, EPLB and sampling modes of a run."""
     scheduling = "default scheduling"
     for flag in flags:
         scheduling = {"--async-scheduling": "async", "--no-async-scheduling": "sync"}.get(flag, scheduling)
     config = flags[flags.index("--eplb-config") + 1] if "--eplb-config" in flags else ""
     balancing = {True: ", async EPLB", False: ", sync EPLB"}.get(json.loads(config or "{}").get("use_async"), "")
     streams = "" if sampling == "greedy" else f", {sampling} streams"
-    return f"{runner}, {scheduling}, {'eager' if '--enforce-eager' in flags else 'graphs'}{balancing}{streams}"
+    return f"{scheduling}, {'eager' if '--enforce-eager' in flags else 'graphs'}{balancing}{streams}"

@@ -33,7 +33,6 @@ LOADED_TOKENS_METRIC = "vllm:external_prefix_cache_hits_total"
 VERIFY_TIMEOUT_S = 300.0
 
 GPU_ENVIRONMENT = {"NCCL_MULTI_RANK_GPU_ENABLE": "1", "VLLM_USE_FLASHINFER_SAMPLER": "0"}
-V2_RUNNER_ENV = "VLLM_USE_V2_MODEL_RUNNER"
 CONFIG_ERROR_PATTERN = re.compile(r".*\bstatus 2\b")
 """Matches the first line of the StartError for a daemon that exited because of its configuration."""
 

@@ -16,7 +16,7 @@ ANTHROPIC_ERROR_TYPES = {
     429: "rate_limit_error",
     503: "overloaded_error",
 }
-"""The types that vLLM uses since 0.35, by status."""
+"""The types that vLLM 0.36 uses, by status."""
 
 
 class RejectedError(Exception):

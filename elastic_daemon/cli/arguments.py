@@ -3,6 +3,8 @@
 Most commands build the whole parser, so this module must not import numpy, torch or the commands themselves.
 """
 
+from __future__ import annotations
+
 import argparse
 import socket
 from enum import Enum

@@ -3,6 +3,8 @@
 Scripts call these often, so they have a parser of their own, which imports none of the daemon's settings.
 """
 
+from __future__ import annotations
+
 import argparse
 import math
 import re

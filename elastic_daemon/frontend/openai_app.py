@@ -107,7 +107,7 @@ def make_llm(deployment: Deployment, client: BaseEngineClient) -> AsyncLLM:
     # across all past and present API servers, so a collision would answer about another client's image.
     llm.renderer.api_process_rank = secrets.randbits(64)
     llm.input_processor.vllm_config = _config_with_max_ranks(deployment.config)
-    runner_checks = () if VLLM.uses_runner_v1(deployment.config) else (validate_runner_limits,)
+    runner_checks = () if VLLM.has_runner_v1 else (validate_runner_limits,)
     install_request_checks(llm.input_processor, (validate_transfer_params, *runner_checks))
     if (counts := client.shared_counts) is not None:  # --max-num-queued-reqs applies to all API servers together
         stats = SimpleNamespace(set_num_requests=counts.set_unfinished, get_num_requests=counts.total_unfinished)

@@ -107,7 +107,7 @@ def _should_log(record: logging.LogRecord) -> bool:
         return record.name != RESPONSES_LOGGER  # a client cancelled its background response
     if isinstance(error, GracefulHTTPError):
         return error.http_status == HTTPStatus.INTERNAL_SERVER_ERROR
-    if (info := getattr(error, "error_info", None)) is not None:  # vLLM 0.35 raises a stream's error chunk again
+    if (info := getattr(error, "error_info", None)) is not None:  # vLLM 0.36 raises a stream's error chunk again
         return bool(info.code == HTTPStatus.INTERNAL_SERVER_ERROR)
     if record.name.startswith(INPUT_LOGGERS) and isinstance(error, Exception):
         return error_response.create_error_response(error).error.code == HTTPStatus.INTERNAL_SERVER_ERROR

@@ -7,10 +7,9 @@ The zygote imports this module, so vLLM modules that only workers need are impor
 """
 
 import functools
-import itertools
 import os
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -124,37 +123,6 @@ def _unbatched(original: Callable[..., Any]) -> Callable[..., Any]:
             return original(*args, **kwargs)
 
     return encode
-
-
-def mask_top_p_per_row() -> None:
-    """Mask each row of logits as if it were alone in its batch. Call it before the sampling kernels are warmed up."""
-    if not patches.is_needed("invariance.top_p"):
-        return
-    from vllm.v1.sample.ops import topk_topp_sampler, topk_topp_triton
-
-    patches.wrap("invariance.top_p", topk_topp_triton, _topp_split_count=_for_one_row)
-    chunked = _in_chunks(topk_topp_triton.apply_top_k_top_p_triton, topk_topp_triton._SPLIT_MAX_BATCH)
-    patches.apply("invariance.top_p", topk_topp_sampler, apply_top_k_top_p_triton=chunked)
-
-
-def _for_one_row(split_count: Callable[..., int]) -> Callable[..., int]:
-    return lambda _rows, *sizes: split_count(1, *sizes)
-
-
-def _in_chunks(mask: Callable[..., torch.Tensor], rows: int) -> Callable[..., torch.Tensor]:
-    """Call `mask`, which changes contiguous logits in place, on at most `rows` rows at a time."""
-
-    @functools.wraps(mask)
-    def chunked(logits: torch.Tensor, k: torch.Tensor | None, p: torch.Tensor | None, **kwargs: Any) -> torch.Tensor:
-        if p is None:
-            return mask(logits, k, p, **kwargs)
-        logits = logits.contiguous()
-        ks: Iterable[torch.Tensor | None] = itertools.repeat(None) if k is None else k.split(rows)
-        for chunk in zip(logits.split(rows), ks, p.split(rows), strict=False):
-            mask(*chunk, **kwargs)
-        return logits
-
-    return chunked
 
 
 def nccl_channels_unpinned() -> AbstractContextManager[None]:

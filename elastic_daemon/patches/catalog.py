@@ -96,8 +96,8 @@ _PATCHES = (
           "longer than a block would crash the rank. Without the offer, vLLM ends the step at the block.",
           test="contract/patches/test_cpu_mamba.py", until="0.32", device="cpu"),
     Patch("cpu.mamba_alignment", f"{_LAYERS}.mamba.mamba_mixer2:MambaMixer2.get_cache_checkpoint_alignment",
-          "As `cpu.mamba_cache_spec`, for the later versions that the tests run on CPU.",
-          test="contract/patches/test_cpu_mamba.py", remove_when=_FIXED, since="0.35", device="cpu"),
+          "As `cpu.mamba_cache_spec`, for vLLM 0.36, which the tests run on CPU.",
+          test="contract/patches/test_cpu_mamba.py", remove_when=_FIXED, since="0.36", device="cpu"),
     Patch("cpu.register_kernels_once", "vllm.platforms.interface:Platform.register_triton_kernel_overrides",
           "The function scans all modules. The zygote runs it once, so that ranks do not repeat it after their fork.",
           test="contract/rank/test_single_rank.py", remove_when="vLLM skips repeated calls", device="cpu"),
@@ -122,7 +122,7 @@ _PATCHES = (
           "Under sequence parallelism the layer tells a shard from a full batch by its row count. With one token these "
           "are equal, so other TP ranks attend to padding (https://github.com/vllm-project/vllm/issues/50154). A "
           "forward hook gathers the token.",
-          test="contract/rank/tensor_parallel/test_tp_ranks.py", until="0.35"),
+          test="contract/rank/tensor_parallel/test_tp_ranks.py", until="0.32"),
 
     Patch("quantization.no_oai_triton",
           (f"{_MOE}.experts.gpt_oss_triton_kernels_moe:OAITritonExperts._supports_parallel_config",
@@ -175,13 +175,6 @@ _PATCHES = (
           "vllm.model_executor.models.deepseek_v2:DeepSeekV2FusedQkvAProjLinear()._use_min_latency_gemm",
           "DeepSeek models use a different kernel for batches of up to 16 tokens.",
           test="contract/patches/test_gpu_invariance.py", remove_when=_REPLAY_INVARIANCE, device="cuda"),
-    Patch("invariance.top_p",
-          ("vllm.v1.sample.ops.topk_topp_triton:_topp_split_count",
-           "vllm.v1.sample.ops.topk_topp_sampler:apply_top_k_top_p_triton"),
-          "Batches of more than 64 rows use a kernel that breaks ties differently, and ties are common in bfloat16. "
-          "The number of slices per row, which determines its rounding, also depends on the batch.",
-          test="contract/patches/test_invariant_sampling.py", gpu_test="gpu/test_invariant_sampling.py", until="0.35",
-          device="cuda"),
     Patch("invariance.encoder",
           (f"{_V2}.mm.encoder_runner:EncoderRunner.execute_mm_encoder",
            "vllm.multimodal.utils:_can_batch_mm_items"),
@@ -202,7 +195,7 @@ _PATCHES = (
     Patch("scheduler.unwritten_blocks", _ALLOCATE,
           "A partial prefix hit can copy a block that the same step has yet to write, and a short convolution window "
           "(as in Inkling) can read one. The request would attend to garbage.",
-          test="contract/rank/engine/test_recurrent_states.py", until="0.35"),
+          test="contract/rank/engine/test_recurrent_states.py", until="0.32"),
     Patch("scheduler.lora_slots", _ALLOCATE,
           "`--max-loras` counts only the requests of the current step. A running request that skips a step loses its "
           "adapter slot, and the next step crashes the rank.",
@@ -362,7 +355,7 @@ _PATCHES = (
           test="chaos/features/test_lora.py", remove_when=_FIXED),
     Patch("lora.allow_prompt_logprobs", "vllm.config:LoRAConfig.validate_prompt_logprobs",
           "vLLM rejects prompt logprobs once the LM head has adapters. `lora.prompt_logprobs` makes them work.",
-          test="contract/patches/test_config.py", remove_when="`lora.prompt_logprobs` is removed", since="0.35"),
+          test="contract/patches/test_config.py", remove_when="`lora.prompt_logprobs` is removed", since="0.36"),
     Patch("lora.adapters_per_rank", "vllm.lora.dp_manager:resolve_dp_lora_mode",
           "vLLM would pin the same adapters on all ranks and allow at most `--max-loras`. Ranks need not agree here, "
           "because no adapter changes experts.",

@@ -193,20 +193,16 @@ PARTLY_SUPPORTED_FLAGS = {
 }
 """Flags for which `elastic_daemon/vllm_compat/` rejects some values, based on the resulting configuration."""
 
-SINCE_0_35 = frozenset({
-    "async_scheduling_depth", "checkpoint_prepare_on_startup", "data_parallel_coordinator_startup_timeout_seconds",
-    "dbo_schedule", "enable_extensible_kv_cache", "enable_lora_embedding_modules", "headless_client_handshake_address",
-    "masked_token_ids", "max_tokenize_tokens", "mm_tensor_refs_config", "monokernel", "reasoning_effort_map",
+SINCE_0_36 = frozenset({
+    "all2all_timeout_seconds", "async_scheduling_depth", "checkpoint_prepare_on_startup",
+    "data_parallel_coordinator_startup_timeout_seconds", "dbo_schedule", "enable_extensible_kv_cache",
+    "enable_lora_embedding_modules", "enable_prefill_hold", "enable_prompt_token_ids", "endpoint_plugin_stop_timeout",
+    "headless_client_handshake_address", "masked_token_ids", "max_tokenize_tokens",
+    "mm_encoder_fp8_scale_save_every_wrap", "mm_tensor_refs_config", "model_share_config", "monokernel",
+    "prefill_hold_max_wait", "prefill_hold_ttft_weight", "reasoning_effort_map", "release_weight_page_cache",
     "shuffle_safetensors_files", "watchdog_config",
 })  # fmt: skip
 """Flags in this module that vLLM 0.32 lacks."""
-
-SINCE_0_36 = frozenset({
-    "all2all_timeout_seconds", "enable_prefill_hold", "enable_prompt_token_ids", "endpoint_plugin_stop_timeout",
-    "mm_encoder_fp8_scale_save_every_wrap", "model_share_config", "prefill_hold_max_wait", "prefill_hold_ttft_weight",
-    "release_weight_page_cache",
-})  # fmt: skip
-"""Flags in this module that vLLM 0.35 also lacks."""
 
 
 def extract_security_flags(argv: Sequence[str]) -> tuple[tuple[str, ...], dict[str, list[str]]]:
@@ -288,7 +284,7 @@ BOOLEAN_FLAGS = frozenset({
     "--release-weight-page-cache",
     "-dpe", "-dph", "-dpm", "-ep", "-h",
 })  # fmt: skip
-"""Flags without a value. So are their `--no-` forms and, in vLLM 0.35, the forms with enable and disable swapped."""
+"""Flags without a value. So are their `--no-` forms and, in vLLM 0.36, the forms with enable and disable swapped."""
 
 NON_NEGATABLE_FLAGS = frozenset({
     "--aggregate-engine-logging", "--data-parallel-multi-port-external-lb", "--disable-log-stats", "--grpc",

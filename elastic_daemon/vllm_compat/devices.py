@@ -51,9 +51,11 @@ def choose_device(uuid: str | None, index: int, visible: str | None) -> tuple[in
     return index, {DEVICE_ORDER_ENV: "PCI_BUS_ID"}  # NVML's order. CUDA's default is fastest first.
 
 
-def nccl_channel_env(processes: int) -> dict[str, str]:
+def shared_gpu_env(processes: int) -> dict[str, str]:
     """Return the variables for each of `processes` processes that share a GPU."""
-    return {NCCL_CHANNELS_ENV: str(max(1, NCCL_CHANNELS_PER_GPU // processes))} if processes > 1 else {}
+    if processes == 1:
+        return {}
+    return {"NCCL_MULTI_RANK_GPU_ENABLE": "1", NCCL_CHANNELS_ENV: str(max(1, NCCL_CHANNELS_PER_GPU // processes))}
 
 
 def get_device_uuid(device: torch.device) -> str | None:

@@ -34,7 +34,7 @@ class PackedMatrix:
 
 
 def finish_packing(module: torch.nn.Module) -> None:
-    """Pack an embedding now. Since 0.35, vLLM waits for its first use as the LM head, which may follow the warm-up."""
+    """Pack an embedding now. vLLM 0.36 waits for its first use as the LM head, which may follow the warm-up."""
     if "cpu_linear" in vars(module) and module.cpu_linear is None:
         dispatch_cpu_unquantized_gemm(module, remove_weight=False)
 

@@ -76,7 +76,7 @@ class AdditionalConfig(dict[str, Any]):
         return repr(sorted(self.items()))
 
     def compile_factors(self) -> str:
-        """Return the compile cache key, under the name that vLLM 0.35 uses."""
+        """Return the compile cache key, under the name that vLLM 0.36 uses."""
         return self.compute_hash()
 
 

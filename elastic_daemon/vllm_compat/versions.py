@@ -1,15 +1,17 @@
-"""The supported vLLM versions. The daemon depends on vLLM's internals, so it refuses all others."""
+"""The supported versions of vLLM, torch and NCCL. The daemon depends on vLLM's internals, so it pins vLLM."""
 
 from elastic_daemon.errors import MANUAL_URL, ConfigError, explain_import_errors
-from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental
+from elastic_daemon.vllm_compat.nccl_library import get_nccl_version
 
 V0_32 = "0.32.0"
-V0_35 = "0.35.0"
 V0_36 = "0.36.0"
 
-SUPPORTED_VERSIONS = {"cpu": (V0_32,), "cuda": (V0_32, V0_35, V0_36)}
-EXPERIMENTAL_VERSIONS = (V0_36,)
-"""Only the bundled model has been tested through kills on a GPU with these."""
+VERSION_BY_DEVICE = {"cpu": V0_32, "cuda": V0_36}
+
+MIN_TORCH = (2, 11)
+MIN_TORCH_FOR_ENCODER_GRAPHS = (2, 12)
+"""vLLM copies their outputs with `torch._foreach_clone`."""
+MIN_NCCL_FOR_SHARED_GPUS = (2, 30)
 
 
 def base_version(version: str) -> str:
@@ -23,9 +25,28 @@ def get_vllm_version() -> str:
     return base_version(__version__)
 
 
+def require_torch(minimum: tuple[int, int], feature: str) -> None:
+    from torch import __version__
+
+    _require("torch", __version__, minimum, feature)
+
+
+def require_nccl(minimum: tuple[int, int], feature: str) -> None:
+    _require("NCCL", get_nccl_version(), minimum, feature)
+
+
+def _require(library: str, installed: str, minimum: tuple[int, int], feature: str) -> None:
+    """Compare only major and minor, because vendors ship builds such as 2.11.0a0+gitabc."""
+    if tuple(map(int, installed.split(".")[:2])) < minimum:
+        raise ConfigError(
+            f"{feature} needs {library} {minimum[0]}.{minimum[1]} or newer, but this environment has {installed}. "
+            f"See {MANUAL_URL}/docs/compatibility.md#keep-an-existing-torch"
+        )
+
+
 def check_version(device: str | None = None) -> None:
-    """Raise ConfigError if vLLM is missing, built for AMD, or of an unsupported version (on `device`, if given)."""
-    supported = SUPPORTED_VERSIONS[device] if device else sorted(set().union(*SUPPORTED_VERSIONS.values()))
+    """Raise ConfigError if vLLM is missing or unsupported (on `device`, if given), or torch is too old or for AMD."""
+    supported = [VERSION_BY_DEVICE[device]] if device else sorted(VERSION_BY_DEVICE.values())
     requirement = f"vLLM {' or '.join(supported)} is needed"
     try:
         with explain_import_errors():
@@ -34,6 +55,7 @@ def check_version(device: str | None = None) -> None:
         raise ConfigError(f"{requirement}: {error}") from error
     from torch.version import hip
 
+    require_torch(MIN_TORCH, "the daemon")
     if hip is not None:  # torch calls these GPUs `cuda` too, so nothing else would refuse them
         raise ConfigError(
             f"AMD GPUs are not supported, and this environment's torch is built for ROCm {hip}: the watchdog needs "
@@ -42,10 +64,3 @@ def check_version(device: str | None = None) -> None:
     if base_version(installed) not in supported:
         condition = f" with --device {device}" if device else ""
         raise ConfigError(f"{requirement}{condition}, but this environment has {installed}")
-
-
-def check_version_tested(*, experimental: bool) -> None:
-    """Raise ConfigError if the installed vLLM is untested on GPUs, unless `experimental` is set."""
-    if (version := get_vllm_version()) in EXPERIMENTAL_VERSIONS:
-        problem = f"vLLM {version} is not tested on GPUs (the `cuda` extra installs {V0_35})"
-        require_experimental(f"vLLM {version}", problem, experimental=experimental)

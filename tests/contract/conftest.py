@@ -13,7 +13,7 @@ from watchdog.simulator import Simulator, build_libraries, create, driver_enviro
 
 VLLM = importlib.util.find_spec("vllm")  # does not import it
 if VLLM is not None and not Path(str(VLLM.origin)).with_name("v1").joinpath("worker", "gpu_model_runner.py").exists():
-    # Model runner V1, which vLLM 0.35 no longer has.
+    # Model runner V1, which vLLM 0.36 no longer has.
     collect_ignore = ["test_cpu_drafts.py", "test_runner_v1.py", "test_sampling.py", "test_seeds.py"]
 
 

@@ -1,6 +1,7 @@
 """The private parts of vLLM that the daemon relies on. A failure here shows what a new vLLM has changed."""
 
 import ast
+import contextlib
 import importlib
 import inspect
 import sys
@@ -11,7 +12,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import structlog
 import torch
 import vllm
 from vllm.distributed.eplb.eplb_state import EplbLayerState, EplbState
@@ -33,7 +33,7 @@ from elastic_daemon.rank.distributed.epoch_groups import EpochCommunicator, Epoc
 from elastic_daemon.rank.engine.core import ElasticEngineCore, ElasticFaultSentinel
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.requests.resume_request import get_resume_tokens, make_resume_params
-from elastic_daemon.vllm_compat.versions import SUPPORTED_VERSIONS, base_version, check_version, check_version_tested
+from elastic_daemon.vllm_compat.versions import VERSION_BY_DEVICE, base_version, check_version
 from tests.contract.vllm_symbols import RELIED_ON, ReliedOn
 from tests.contract.vllm_symbols.source_calls import calls, syntax
 
@@ -89,10 +89,10 @@ def instance_attributes(cls: type) -> set[str]:
 
 def test_version() -> None:
     check_version()
-    assert base_version(VERSION) in {*SUPPORTED_VERSIONS["cpu"], *SUPPORTED_VERSIONS["cuda"]}
+    assert base_version(VERSION) in VERSION_BY_DEVICE.values()
 
 
-@pytest.mark.parametrize("version", ["0.31.0", "0.32.1", "0.33.0+cpu", "0.32.0.dev1+gabc", "1.0"])
+@pytest.mark.parametrize("version", ["0.31.0", "0.32.1", "0.35.0", "0.32.0.dev1+gabc", "1.0"])
 @pytest.mark.parametrize("device", [None, "cuda"])
 def test_another_version_is_refused_in_one_line(
     version: str, device: str | None, monkeypatch: pytest.MonkeyPatch
@@ -101,7 +101,7 @@ def test_another_version_is_refused_in_one_line(
     with pytest.raises(ConfigError) as error:
         check_version(device)
     text = str(error.value)
-    assert version in text and "0.32.0" in text and "\n" not in text
+    assert version in text and "0.36.0" in text and "\n" not in text
 
 
 def test_local_version_suffix_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,23 +110,26 @@ def test_local_version_suffix_is_accepted(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_latest_version_is_accepted_only_on_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(vllm, "__version__", "0.35.0+cu130")
+    monkeypatch.setattr(vllm, "__version__", "0.36.0+cu130")
     check_version()
     check_version("cuda")
     with pytest.raises(ConfigError, match=r"vLLM 0\.32\.0 is needed with --device cpu"):
         check_version("cpu")
 
 
-def test_version_untested_on_gpus_needs_experimental(monkeypatch):
-    monkeypatch.setattr(vllm, "__version__", "0.36.0+cu130")
-    check_version("cuda")
-    with pytest.raises(ConfigError, match=r"vLLM 0\.36\.0 .* --experimental"):
-        check_version_tested(experimental=False)
-    with structlog.testing.capture_logs() as logs:
-        check_version_tested(experimental=True)
-        monkeypatch.setattr(vllm, "__version__", "0.35.0")
-        check_version_tested(experimental=False)
-    assert [(line["event"], line["feature"]) for line in logs] == [("experimental", "vLLM 0.36.0")]
+def test_cpu_version_is_refused_on_gpus(monkeypatch):
+    monkeypatch.setattr(vllm, "__version__", "0.32.0+cu129")
+    with pytest.raises(ConfigError, match=r"vLLM 0\.36\.0 is needed with --device cuda"):
+        check_version("cuda")
+
+
+@pytest.mark.parametrize(
+    ("version", "accepted"), [("2.10.0", False), ("2.11.0a0+gitabc", True), ("2.14.0+cu130", True)]
+)
+def test_oldest_torch(monkeypatch, version, accepted):
+    monkeypatch.setattr("torch.__version__", version)
+    with contextlib.nullcontext() if accepted else pytest.raises(ConfigError, match=r"torch 2\.11"):
+        check_version()
 
 
 def test_a_missing_vllm_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,7 +149,7 @@ def test_symbol(relied_on: ReliedOn) -> None:
 
 
 def test_symbols_are_listed_once_with_a_reason() -> None:
-    for version in SUPPORTED_VERSIONS["cuda"]:
+    for version in VERSION_BY_DEVICE.values():
         shapes = [(one.symbol, one.attributes) for one in RELIED_ON if one.holds_for(version)]
         assert len(shapes) == len(set(shapes))
     assert all(relied_on.why for relied_on in RELIED_ON)

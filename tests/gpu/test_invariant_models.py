@@ -9,7 +9,6 @@ if not torch.cuda.is_available():
 from bench.gpu.checkpoint import ModelShape, write_checkpoint
 from bench.gpu_drill.session import GPU_ENVIRONMENT
 from elastic_daemon.cli.drill import logprob_checks
-from elastic_daemon.vllm_compat.by_version import VLLM
 from tests.contract.models import families, scaled_down
 from tests.e2e.cluster import Cluster
 
@@ -24,7 +23,7 @@ async def assert_logprobs_identical(directory, model, *flags):
         baseline = await logprob_checks.record_baseline(cluster.url, "count 1 to 9 =")
         cluster.kill(1)
         assert await logprob_checks.measure_logprob_drift(cluster.url, baseline) == 0
-        assert len(cluster.logged("tokens_may_differ")) == bool(VLLM.batch_variant_layers)
+        assert not cluster.logged("tokens_may_differ")
 
 
 @pytest.mark.parametrize(

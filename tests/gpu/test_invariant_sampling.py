@@ -12,9 +12,6 @@ ROWS, VOCAB_SIZE = 200, 151_936
 def mask():
     from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p
 
-    from elastic_daemon.patches.batch_invariance import mask_top_p_per_row
-
-    mask_top_p_per_row()
     return apply_top_k_top_p
 
 

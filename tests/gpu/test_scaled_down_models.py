@@ -9,7 +9,6 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 from bench.gpu_drill.session import GPU_ENVIRONMENT
-from elastic_daemon.vllm_compat.by_version import VLLM
 from tests.contract.models import scaled_down
 from tests.contract.models.published_commands import PUBLISHED
 from tests.e2e.disaggregated import require_nixl
@@ -26,7 +25,6 @@ pytestmark = [pytest.mark.gpu, pytest.mark.timeout(3 * scaled_down_drill.START_T
 def test_published_command_survives_a_kill(published, tmp_path, monkeypatch):
     for name, value in {
         **GPU_ENVIRONMENT,
-        "ELASTIC_EXPERIMENTAL": str(int(not VLLM.scaled_down_models_tested)),
     }.items():
         monkeypatch.setenv(name, value)
     command = scaled_down_drill.scale_down(published.flags, scaled_down.write_for(published.flags, tmp_path))

@@ -32,7 +32,7 @@ def deviations(report):
     return [compare_outputs(*pair)[1] for pair in pairs]
 
 
-@pytest.mark.parametrize("family", sorted(ON_GPU - {"jamba"}))  # which vLLM 0.35 lacks
+@pytest.mark.parametrize("family", sorted(ON_GPU))
 def test_tensor_parallel_ranks_match_stock_vllm(family, tmp_path):
     command = [sys.executable, "-m", "tests.contract.rank.tensor_parallel.tp_ranks", str(tmp_path), f"{family}:2"]
     environment = {**CHILD_ENV_DEFAULTS, **GPU_ENVIRONMENT, **os.environ}

@@ -11,8 +11,8 @@ from pathlib import Path
 from types import ModuleType
 
 
-def allow_all_versions_on_cpu(versions: ModuleType) -> None:
-    versions.SUPPORTED_VERSIONS["cpu"] = versions.SUPPORTED_VERSIONS["cuda"]
+def allow_gpu_version_on_cpu(versions: ModuleType) -> None:
+    versions.VERSION_BY_DEVICE["cpu"] = versions.VERSION_BY_DEVICE["cuda"]
 
 
 def drop_missing_preloads(preload: ModuleType) -> None:
@@ -77,7 +77,7 @@ def treat_cpu_as_accelerator(devices: ModuleType) -> None:
 
 PATCHED = {
     "elastic_daemon.node.processes.installed_code": keep_finder_first,
-    "elastic_daemon.vllm_compat.versions": allow_all_versions_on_cpu,
+    "elastic_daemon.vllm_compat.versions": allow_gpu_version_on_cpu,
     "elastic_daemon.rank.preload": drop_missing_preloads,
     "triton.runtime.interpreter": speed_up_interpreter,
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker": copy_by_blocks,

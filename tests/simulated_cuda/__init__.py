@@ -1,6 +1,6 @@
 """Whole daemons whose ranks run the GPU worker and its NCCL groups on CPU tensors.
 
-    STAGES=simulated_cuda bash scripts/test_newer.sh 0.35.0
+    make test-newer STAGES=simulated_cuda
 
 A test gets such a daemon from the fixture `cluster`, or starts its own with `SimulatedCudaCluster`. This finds wrong
 names, a wrong order of calls, and garbage that leaves an aborted step. It says nothing about kernels, stream order,

@@ -38,7 +38,7 @@ class SimulatedCudaCluster(Cluster):
     """A `Cluster` that also fails if a rank made a call that would be unsafe on a GPU."""
 
     def __init__(self, runtime_dir: Path, *arguments: str, env: dict[str, str] | None = None, **options) -> None:
-        assert os.environ.get("SIMULATED_CUDA"), "run `STAGES=simulated_cuda bash scripts/test_newer.sh 0.35.0`"
+        assert os.environ.get("SIMULATED_CUDA"), "run `make test-newer STAGES=simulated_cuda`"
         self.ras = RasServer()
         self._faults = runtime_dir.with_suffix(".faults")
         self._faults.mkdir()

@@ -1,5 +1,7 @@
 """The subcommands of both programs, and parsing of a documented command line."""
 
+from __future__ import annotations
+
 import argparse
 import shlex
 from collections.abc import Iterator

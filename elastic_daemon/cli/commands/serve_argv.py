@@ -3,6 +3,8 @@
 As in vLLM, MODEL may appear anywhere. argparse cannot do this: it would mistake an unknown flag's value for MODEL.
 """
 
+from __future__ import annotations
+
 import argparse
 import os
 import re

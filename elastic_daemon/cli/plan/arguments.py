@@ -1,5 +1,7 @@
 """The flags of `elastic-daemon plan`. Like `cli/arguments.py`, this module must stay quick to import."""
 
+from __future__ import annotations
+
 import argparse
 import math
 import re

@@ -9,7 +9,7 @@ from elastic_daemon.node.processes.installed_code import require_unchanged_versi
 from elastic_daemon.node.zygote.fork_server import ForkServer, close_all
 from elastic_daemon.node.zygote.model import ConfiguredModel
 from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
-from elastic_daemon.vllm_compat.devices import VISIBLE_DEVICES_ENV, choose_device, nccl_channel_env
+from elastic_daemon.vllm_compat.devices import VISIBLE_DEVICES_ENV, choose_device, shared_gpu_env
 from elastic_daemon.wire.zygote_messages import Forked, ForkRank
 
 
@@ -88,6 +88,6 @@ def select_gpu(uuid: str | None, index: int, ranks_per_gpu: int = 1) -> int:
     """Set this process's environment for its GPU, and return the device index."""
     device, environment = choose_device(uuid, index, os.environ.get(VISIBLE_DEVICES_ENV))
     os.environ.update(environment)
-    for name, value in nccl_channel_env(ranks_per_gpu).items():
+    for name, value in shared_gpu_env(ranks_per_gpu).items():
         os.environ.setdefault(name, value)
     return device

@@ -31,7 +31,6 @@ from elastic_daemon.rank.cuda_graphs.schedule import CaptureSchedule, GraphActio
 from elastic_daemon.rank.distributed.capturable import CapturableGroup, CompositeCapturableGroup
 from elastic_daemon.rank.distributed.host_group import find_peer_lost
 from elastic_daemon.rank.errors import summarize_error
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.cuda_graphs import piecewise_graphs_have_collectives
 
 log = structlog.get_logger(__name__)
@@ -217,10 +216,10 @@ class _LazyCudaGraphManager(CudaGraphManager):
             # Kernels keep per-stream memory, such as Marlin's locks, which is not zeroed if a capture allocates it.
             for step in warmups:
                 with self._on_capture_stream():
-                    VLLM.prepare_capture(self._create_forward_fn, step, warmup=True)(CUDAGraphMode.NONE)
+                    self._create_forward_fn(step)(CUDAGraphMode.NONE)
             counting = group.capturing() if group is not None else contextlib.nullcontext()
             with self._destroyer.paused(), counting as collectives:
-                forward = VLLM.prepare_capture(self._create_forward_fn, desc, warmup=False)
+                forward = self._create_forward_fn(desc)
                 if desc.cg_mode == CUDAGraphMode.FULL:
                     self.graphs[desc] = self._capture_full(forward)
                 else:
@@ -257,7 +256,7 @@ class _LazyCudaGraphManager(CudaGraphManager):
         with self._on_capture_stream(), _gc_disabled():
             graph.capture_begin(pool=self.pool, capture_error_mode=CAPTURE_ERROR_MODE)
             try:
-                forward(VLLM.full_graph_capture_mode)
+                forward(CUDAGraphMode.FULL)
                 get_offloader().join_after_forward()
             finally:
                 graph.capture_end()

@@ -284,7 +284,7 @@ class EpochGroup(GroupCoordinator):
         self.hierarchical = None
 
     def cpu_all_reduce_(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Serve vLLM 0.35's DP sync before each step. vLLM's own implementation needs point-to-point sends."""
+        """Serve vLLM 0.36's DP sync before each step. vLLM's own implementation needs point-to-point sends."""
         self.cpu_group.allreduce([tensor]).wait()
         return tensor
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import os
 import threading
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import structlog
 
+from elastic_daemon.vllm_compat.nccl_library import get_nccl_function
 from watchdog.nccl import NCCL_IN_PROGRESS, describe_nccl_error
 
 if TYPE_CHECKING:
@@ -18,16 +18,7 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-TORCH_CUDA_LIBRARY = "libtorch_cuda.so"
 ERROR_POLL_INTERVAL_S = 0.1
-
-
-def _get_nccl_function(name: str) -> Any:
-    """Return a function of the NCCL that torch is linked with, even if vLLM loaded another (`VLLM_NCCL_SO_PATH`).
-
-    Raises OSError if torch has not loaded its CUDA library, and AttributeError if the function is missing.
-    """
-    return getattr(ctypes.CDLL(TORCH_CUDA_LIBRARY, mode=os.RTLD_NOLOAD | os.RTLD_NOW), name)
 
 
 def make_async_error_reader(group: Any) -> Callable[[], int] | None:
@@ -37,7 +28,7 @@ def make_async_error_reader(group: Any) -> Callable[[], int] | None:
     `ncclResult_t`, and must not run during or after an abort.
     """
     try:
-        get_async_error, communicator = _get_nccl_function("ncclCommGetAsyncError"), group._comm_ptr()
+        get_async_error, communicator = get_nccl_function("ncclCommGetAsyncError"), group._comm_ptr()
     except (OSError, AttributeError) as error:
         log.warning("nccl_errors_unknown", error=str(error))
         return None
@@ -91,7 +82,7 @@ class NcclGroupCalls:
 
     def __init__(self) -> None:
         try:
-            self._group_start, self._group_end = map(_get_nccl_function, ("ncclGroupStart", "ncclGroupEnd"))
+            self._group_start, self._group_end = map(get_nccl_function, ("ncclGroupStart", "ncclGroupEnd"))
         except (OSError, AttributeError) as error:
             raise RuntimeError(f"this build of torch must be linked with NCCL as a shared library: {error}") from error
 

@@ -458,7 +458,7 @@ class ElasticEngineCore(DPEngineCoreProc):
     def _encode_ready_response(self) -> str:
         """Extend vLLM's response with the other values that a front end without a GPU cannot derive."""
         response = asdict(self._make_ready_response()) | {
-            "cache_config_info": self.vllm_config.cache_config.metrics_info(),  # vLLM sends it since 0.35
+            "cache_config_info": self.vllm_config.cache_config.metrics_info(),  # vLLM 0.36 sends it
             "encoder_cache_size": self.scheduler.encoder_cache_manager.cache_size,
         }
         return base64.b64encode(msgspec.msgpack.encode(response)).decode()
@@ -483,7 +483,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps.reset()
         if self.batch_queue is not None:
             self.batch_queue.clear()
-        self.deferred_step = None  # vLLM 0.35 schedules nothing while a deferred step waits to be sampled
+        self.deferred_step = None  # vLLM 0.36 schedules nothing while a deferred step waits to be sampled
         kept = len(self.scheduler.requests) if intact else self.scheduler.roll_back_steps()
         self.dp_group, self.step_counter = None, 0
         reason = str(find_peer_lost(error) or error).splitlines()[0][:200]

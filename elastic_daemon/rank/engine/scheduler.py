@@ -204,7 +204,7 @@ class ElasticScheduler(FairScheduler):
         num_tokens = self._apply_prefill_budget(request, computed, num_tokens)
         return int(getattr(super(), VLLM.prefill_chunk_method)(request, computed, num_tokens))
 
-    _reserve_prefill_lookahead = _clip_prefill_chunk_end  # its name before vLLM 0.36
+    _reserve_prefill_lookahead = _clip_prefill_chunk_end  # its name in vLLM 0.32
 
     def _apply_prefill_budget(self, request: Request, computed: int, num_tokens: int) -> int:
         """Return how many of a chunk's tokens fit in the budget.

@@ -71,7 +71,7 @@ class _ReplayedRequest:
     use_structured_output: bool = field(default=True, init=False)
 
     @property
-    def _all_token_ids(self) -> list[int]:  # the name that vLLM 0.35 reads
+    def _all_token_ids(self) -> list[int]:  # the name that vLLM 0.36 reads
         return self.all_token_ids
 
 

@@ -106,7 +106,6 @@ def _find_lora_targets(config: VllmConfig, model: torch.nn.Module) -> LoRATarget
     supported, packed = get_supported_lora_modules(model), get_packed_modules_mapping(model)
     # MLA absorbs these weights into others after loading, and never calls the layer.
     bypassed = {id(module.kv_b_proj) for module in model.modules() if isinstance(module, MLAAttention)}
-    bypassed |= {id(m) for name, m in modules.items() if name.rpartition(".")[2] in VLLM.lora_bypassing_layers}
     # Some models call a layer by a second name, under which vLLM adapts it only if it supports that name too.
     aliases: dict[int, set[str]] = defaultdict(set)
     for name, module in modules.items():

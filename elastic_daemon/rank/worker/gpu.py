@@ -1,4 +1,4 @@
-"""The worker of a GPU rank, for model runners V1 and V2."""
+"""The worker of a GPU rank."""
 
 import contextlib
 import os
@@ -27,7 +27,6 @@ from elastic_daemon.rank.worker.abort_cleanup import KVBlockSanitizer
 from elastic_daemon.rank.worker.base import ElasticModelRunner, ElasticWorker, single_process_config
 from elastic_daemon.rank.worker.compile_lock import compile_lock
 from elastic_daemon.rank.worker.workspace import ElasticWorkspace, StepMemoryPeak
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 NCCL_WARMUP_RELEASE_TIMEOUT_S = 5.0  # freeing the warm-up communicator was measured at 0.5 s
@@ -43,7 +42,6 @@ class ElasticGPUWorker(ElasticWorker, Worker):
             gil.install(self.vllm_config.compilation_config.inductor_compile_config)
         if envs.VLLM_BATCH_INVARIANT:
             batch_invariance.encode_items_separately()
-            batch_invariance.mask_top_p_per_row()
         os.environ.update(REQUIRED_NCCL_ENV)
         with single_process_config(self.parallel_config), batch_invariance.nccl_channels_unpinned():
             super().init_device()
@@ -54,11 +52,7 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         shards = get_rank_plan(self.vllm_config).shards  # hidden by `single_process_config`, which is still active
         self.parallel_config.tensor_parallel_size = self.parallel_config.world_size = shards
         self.install_groups(self.device)  # the runner's constructor reads the group size
-        # Imported late: newer vLLM versions lack V1, and V2 needs Triton.
-        if VLLM.uses_runner_v1(self.vllm_config):
-            from elastic_daemon.rank.worker.runner_v1.gpu import ElasticGPUModelRunner
-
-            return ElasticGPUModelRunner(self.vllm_config, self.device)
+        # Imported late, because the runner needs Triton.
         from elastic_daemon.rank.cuda_graphs import manager
         from elastic_daemon.rank.worker.runner_v2 import ElasticRunnerV2
 
@@ -86,7 +80,7 @@ class ElasticGPUWorker(ElasticWorker, Worker):
             layers = self.vllm_config.compilation_config.static_forward_context.values()
             sanitizer = KVBlockSanitizer(layers, kv_cache_config.num_blocks)
             sanitizer.warmup(kv_cache_config.num_blocks)  # load its kernels now, not during a recovery
-            self.model_runner.set_kv_block_zeroer(sanitizer)
+            self.model_runner.kv_block_zeroer = sanitizer
 
     def compile_or_warm_up_model(self) -> Any:
         self._autotune_flashinfer()

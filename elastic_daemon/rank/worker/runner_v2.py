@@ -27,7 +27,7 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
     def load_model(
         self, *_: Any, weights_allocation_context: AbstractContextManager[Any] | None = None, **__: Any
     ) -> None:
-        """Load the models. Since vLLM 0.36, the runner must enter the allocation context for weights itself."""
+        """Load the models. The runner must enter the allocation context for weights itself."""
         with weights_allocation_context or nullcontext():
             self._load_models()
 
@@ -52,14 +52,10 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         return int(super().capture_model(**kwargs))
 
     def update_requests(self, step: SchedulerOutput) -> None:
-        """Wait for pending offloads before vLLM zeroes or overwrites their blocks.
-
-        Before 0.36, vLLM only waits afterwards, so later requests would load zeros. Waiting twice is harmless.
-        """
-        tainted = get_tainted_block_ids(step)
-        if (tainted or step.new_block_ids_to_zero or step.kv_cache_block_copies) and has_kv_transfer_group():
-            get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
-        if tainted:
+        """Zero tainted blocks, once their pending offloads are done."""
+        if tainted := get_tainted_block_ids(step):
+            if has_kv_transfer_group():
+                get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
             zero_blocks(self.kv_caches, self.kv_cache_config.num_blocks, tainted)
         super().update_requests(step)
 
@@ -87,9 +83,6 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         sampled = super().sample(*args, **kwargs)
         sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
         return sampled
-
-    def set_kv_block_zeroer(self, zeroer: Any) -> None:
-        self.kv_block_zeroer = zeroer
 
     def set_dp_rank(self, group_rank: int) -> None:
         self.release_group_resources()  # restart the capture schedule, which must match that of the new peers

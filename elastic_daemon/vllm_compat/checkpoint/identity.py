@@ -99,7 +99,7 @@ def compute_content_digest(directory: str) -> str:
     return digest.hexdigest()[:32]
 
 
-def _hash_samples(path: str, digest: hashlib._Hash) -> None:
+def _hash_samples(path: str, digest: "hashlib._Hash") -> None:
     """Hash the middle of each tensor. The reads are issued at once: with 100,000 tensors, sequential round trips to
     network storage would exceed the timeout for joining nodes."""
     tensors = sorted((info.extent for info in read_safetensors_header(path).values()), key=lambda extent: extent.offset)

@@ -7,7 +7,6 @@ from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat import amx
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.feature_checks import disable_default
 
 log = structlog.get_logger(__name__)
@@ -25,9 +24,6 @@ def configure_batch_invariance(config: VllmConfig, device: str) -> None:
     if device == "cpu":
         _check_cpu_kernels(config)
         return
-    if VLLM.batch_variant_layers:
-        reason = f"this vLLM selects the kernels of some {VLLM.batch_variant_layers} by batch size; 0.35 does not"
-        log.warning("tokens_may_differ", reason=reason)
     mm_config = config.model_config.multimodal_config
     if mm_config is not None and mm_config.mm_encoder_attn_dtype and not mm_config.mm_encoder_fp8_scale_path:
         reason = "each rank derives its encoder's FP8 scales from earlier images; set --mm-encoder-fp8-scale-path"

@@ -61,7 +61,7 @@ from elastic_daemon.vllm_compat.lora import LoRAAdapter, load_lora_adapters
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
 from elastic_daemon.vllm_compat.transient_errors import classify_startup_error, is_transient
-from elastic_daemon.vllm_compat.versions import V0_35, check_version, check_version_tested
+from elastic_daemon.vllm_compat.versions import check_version
 
 log = structlog.get_logger(__name__)
 
@@ -75,11 +75,9 @@ SHARED_GPU_KV_CACHE_BYTES = 1 << 30
 AUTO_MAX_MODEL_LEN = -1
 
 TESTED_QUANT_FORMATS = frozenset(
-    {"auto_awq", "auto_gptq", "compressed-tensors", "fp8", "gpt_oss_mxfp4", "modelopt_fp4", "mxfp4"}
+    {"auto_awq", "auto_gptq", "compressed-tensors", "deepseek_v4_fp8", "fp8", "gpt_oss_mxfp4", "modelopt_fp4", "mxfp4"}
 )
-"""The quantization methods whose experts `bench.gpu.formats` has moved on a GPU."""
-SCALED_DOWN_QUANT_FORMATS = frozenset({"deepseek_v4_fp8"})
-"""Methods tested only with a scaled-down model."""
+"""The quantization methods whose experts have been moved on a GPU."""
 
 DP_SYNC_INTERVAL = 4
 """The default of `--dp-sync-interval`. A rank that joins or leaves waits up to this many steps; vLLM's default is 16.
@@ -141,7 +139,7 @@ def build_deployment(
         StartError: the model or an adapter is temporarily unavailable.
     """
     max_ranks = max_ranks or ranks
-    _check_platform(device, experimental=experimental)
+    _check_platform(device)
     args = parse_vllm_flags(arguments)
     engine_args_class = defaults.select_engine_args_class(args, ranks)
     _validate_flags(args, ranks, device)
@@ -174,6 +172,7 @@ def build_deployment(
     experts = config.model_config.get_num_experts()
     slots = evenly_shared(resolve_expert_slots(experts, ranks, survive_losses, redundant), tp_size)
     if device == "cuda" and not is_gpuless():
+        feature_checks.check_library_versions(config, ranks_per_gpu)
         get_usable_bytes = partial(_usable_gpu_bytes, config, ranks_per_gpu)
         memory_check.warn_if_memory_short(config, ranks, survive_losses, slots, get_usable_bytes)
         if max_ranks > 1:
@@ -181,8 +180,9 @@ def build_deployment(
     _apply_elastic_config(config, ranks, max_ranks, slots * ranks - experts, device)
     if not single_process:
         config.parallel_config.enable_eplb = True  # Set after validation, because vLLM refuses EPLB on CPU.
+    if not single_process and device == "cuda":
         cuda_graphs.configure_cuda_graphs(config, single_node=single_node)
-        if device == "cuda" and args.enforce_eager:
+        if args.enforce_eager:
             # vLLM skips the warm-up in eager mode, so all ranks would wait while a new rank loads its kernels.
             config.kernel_config.enable_jit_warmup = jit_warmup
     name = args.served_model_name[0] if args.served_model_name else args.model
@@ -191,7 +191,7 @@ def build_deployment(
     return Deployment(args, config, name, experts, slots, per_gpu, tp_size, adapters, untested_format, servers)
 
 
-def _check_platform(device: str, *, experimental: bool) -> None:
+def _check_platform(device: str) -> None:
     """Check the vLLM version, the device and the environment, and prepare this process to be forked."""
     check_version(device)
     if not current_platform.device_type:
@@ -201,12 +201,10 @@ def _check_platform(device: str, *, experimental: bool) -> None:
             f"--device {device}: the installed vLLM runs on {current_platform.device_type} on this machine; install "
             f"the build for {device}, or change --device"
         )
-    if device == "cuda":
-        check_version_tested(experimental=experimental)
     if device == "cuda" and not is_gpuless():
         _avoid_cuda_init()
         defaults.pin_triton_cache_dir()
-    defaults.drop_removed_env_vars()
+    defaults.drop_runner_choice()
     _validate_vllm_env()
 
 
@@ -253,7 +251,6 @@ def _apply_defaults(args: Namespace, device: str, ranks_per_gpu: int) -> None:
 def _adjust_feature_args(args: Namespace, device: str, *, single_process: bool, experimental: bool) -> None:
     """Make the changes that must precede vLLM's own validation."""
     connectors.adjust_kv_transfer_args(args, device, experimental=experimental)
-    speculative.adjust_speculative_args(args, device)
     tensor_parallel.adjust_tp_args(args, device)
     feature_checks.replace_unsupported_moe_backends(args)
     feature_checks.check_eplb_config(args.eplb_config, single_process=single_process)
@@ -372,7 +369,7 @@ def _check_quantization(config: VllmConfig, device: str, *, experimental: bool) 
         tested = f"a checkpoint in one of {', '.join(sorted(TESTED_QUANT_FORMATS))}"
         raise ConfigError(
             f"the model's weights are quantized ({method}) in a format that is not tested on GPUs: use "
-            f"{f'vLLM {V0_35}' if method in SCALED_DOWN_QUANT_FORMATS else tested}, or add --experimental"
+            f"{tested}, or add --experimental"
         )
     return method
 
@@ -388,9 +385,7 @@ def _untested_quantization(config: VllmConfig, device: str) -> str:
             f"--quantization {method}: vLLM would quantize the weights while loading, so a reloaded expert could "
             "differ from the original; use a pre-quantized checkpoint"
         )
-    if method in TESTED_QUANT_FORMATS or (method in SCALED_DOWN_QUANT_FORMATS and VLLM.scaled_down_models_tested):
-        return ""
-    return str(method)
+    return "" if method in TESTED_QUANT_FORMATS else str(method)
 
 
 def resolve_expert_slots(experts: int, ranks: int, survive_losses: int, redundant: int) -> int:

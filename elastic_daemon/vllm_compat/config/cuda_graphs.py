@@ -8,9 +8,9 @@ it must suit every group that the rank may be part of.
 
 import os
 
+from vllm.compilation.breakable_cudagraph import is_breakable_cudagraph_enabled
 from vllm.config import CompilationConfig, CompilationMode, CUDAGraphMode, VllmConfig
 
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.flag_warnings import warn_replaced
 from elastic_daemon.vllm_compat.imports.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
 
@@ -31,7 +31,8 @@ def configure_tp_graphs(compilation: CompilationConfig) -> None:
     Nothing is compiled. Decode uses full graphs, and piecewise graphs are breakable ones, used only on request.
     """
     compilation.mode = CompilationMode.NONE
-    if (mode := VLLM.get_user_cudagraph_mode(compilation)) is None or mode == CUDAGraphMode.FULL:
+    mode = compilation.cudagraph_mode if isinstance(compilation.cudagraph_mode, CUDAGraphMode) else None
+    if mode is None or mode == CUDAGraphMode.FULL:
         compilation.cudagraph_mode = CUDAGraphMode.FULL_DECODE_ONLY
     elif mode.has_piecewise_cudagraphs():
         compilation.cudagraph_mode = CUDAGraphMode.FULL_AND_PIECEWISE
@@ -49,15 +50,15 @@ def configure_cuda_graphs(config: VllmConfig, *, single_node: bool = True) -> No
     so that the other epochs have graphs too.
     """
     compilation = config.compilation_config
-    blocker = _full_graph_blocker(config)
+    has_adapters = config.lora_config is not None  # they differ between ranks, which capture full graphs together
     if config.parallel_config.tensor_parallel_size > 1:
-        if compilation.cudagraph_mode != CUDAGraphMode.NONE and blocker:
-            _enforce_eager(config, blocker)
+        if compilation.cudagraph_mode != CUDAGraphMode.NONE and has_adapters:
+            _enforce_eager(config)
         return
     if compilation.cudagraph_mode == CUDAGraphMode.FULL_AND_PIECEWISE:
-        if blocker:
+        if has_adapters:
             compilation.cudagraph_mode = CUDAGraphMode.PIECEWISE
-        elif single_node and compilation.splitting_ops and not VLLM.uses_breakable_cudagraphs(compilation):
+        elif single_node and compilation.splitting_ops and not is_breakable_cudagraph_enabled(compilation):
             return
     split_graphs_at_moe(compilation)
 
@@ -69,7 +70,7 @@ def piecewise_graphs_have_collectives(config: VllmConfig) -> bool:
         return bool(compilation.cudagraph_mode.has_piecewise_cudagraphs())
     return (
         compilation.cudagraph_mode == CUDAGraphMode.FULL_AND_PIECEWISE
-        and not VLLM.uses_breakable_cudagraphs(compilation)
+        and not is_breakable_cudagraph_enabled(compilation)
         and not set(MOE_OPS) <= set(compilation.splitting_ops or ())
     )
 
@@ -79,7 +80,7 @@ def split_graphs_at_moe(compilation: CompilationConfig) -> None:
 
     With breakable graphs, the MoE layers break the capture themselves (`rank/cuda_graphs/static_outputs.py`).
     """
-    if VLLM.uses_breakable_cudagraphs(compilation):
+    if is_breakable_cudagraph_enabled(compilation):
         return
     if compilation.splitting_ops:
         compilation.splitting_ops += [op for op in MOE_OPS if op not in compilation.splitting_ops]
@@ -95,21 +96,11 @@ def _replace_mode(compilation: CompilationConfig, mode: CUDAGraphMode, reason: s
     compilation.cudagraph_mode = mode
 
 
-def _enforce_eager(config: VllmConfig, blocker: str) -> None:
+def _enforce_eager(config: VllmConfig) -> None:
     """Apply `--enforce-eager` to a finished config. Kernels are still warmed up."""
-    reason = f"every piece of a step contains a TP collective, and full graphs are unavailable: {blocker}"
+    reason = "every piece of a step contains a TP collective, and LoRA adapters rule out full graphs"
     warn_replaced("--no-enforce-eager", "--enforce-eager", reason)
     compilation = config.compilation_config
     config.model_config.enforce_eager = True
     compilation.cudagraph_mode = CUDAGraphMode.NONE
     compilation.max_cudagraph_capture_size, compilation.cudagraph_capture_sizes = 0, []
-
-
-def _full_graph_blocker(config: VllmConfig) -> str:
-    """Return why a rank cannot capture full graphs in step with its peers, or "" if it can."""
-    if config.lora_config is not None:
-        return "LoRA adapters differ between ranks"
-    if VLLM.uses_runner_v1(config):
-        suffix = ", and --speculative-config needs that runner" if config.speculative_config is not None else ""
-        return f"model runner V1 does not support them{suffix}"
-    return ""

@@ -12,10 +12,8 @@ from vllm.config import ParallelConfig, SchedulerConfig, VllmConfig
 from vllm.engine.arg_utils import AsyncEngineArgs
 
 from elastic_daemon.settings.resolve import to_flag
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored, warn_replaced
 from elastic_daemon.vllm_compat.config.multimodal import decodes_video_on_gpu
-from elastic_daemon.vllm_compat.config.speculative import V2_RUNNER_ENV
 from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 from elastic_daemon.vllm_compat.kv_transfer.connectors import uses_remote_kv
 
@@ -26,6 +24,7 @@ MAX_DEFAULT_BATCH_TOKENS = 16384
 """vLLM's default of `--max-num-batched-tokens` on the largest GPUs."""
 
 TRITON_CACHE_ENV = "TRITON_CACHE_DIR"
+V2_RUNNER_ENV = "VLLM_USE_V2_MODEL_RUNNER"
 
 # Published commands and existing units still use these removed options, so they are ignored rather than refused.
 REMOVED_PASSES: Final = {"fuse_minimax_qk_norm": "the model always does this in this version of vLLM"}
@@ -112,7 +111,7 @@ def select_engine_args_class(args: Namespace, ranks: int) -> type[AsyncEngineArg
 def fit_batch_to_max_model_len(config: VllmConfig) -> None:
     """Without chunked prefill, raise the token budget so that the longest replayed request fits in one step.
 
-    Before 0.36, vLLM checks only `--max-num-batched-tokens` and ignores draft tokens and `--max-num-scheduled-tokens`.
+    vLLM 0.32 checks only `--max-num-batched-tokens` and ignores draft tokens and `--max-num-scheduled-tokens`.
     A request that fits in no step would block the queue forever.
     """
     scheduler, speculative = config.scheduler_config, config.speculative_config
@@ -133,10 +132,10 @@ class _RemovedFlagAction(Action):
         warn_ignored(self.option_strings[0], self.const)
 
 
-def drop_removed_env_vars() -> None:
-    """Unset the variables with which this vLLM version would refuse to start."""
-    if not VLLM.has_runner_v1 and os.environ.pop(V2_RUNNER_ENV, None) is not None:
-        warn_ignored(V2_RUNNER_ENV, "this version of vLLM has one model runner")
+def drop_runner_choice() -> None:
+    """Unset the variable that selects a model runner. vLLM 0.36 would refuse to start with it."""
+    if os.environ.pop(V2_RUNNER_ENV, None) is not None:
+        warn_ignored(V2_RUNNER_ENV, "the daemon has one model runner for each device")
 
 
 def accept_removed_flags(parser: ArgumentParser) -> None:

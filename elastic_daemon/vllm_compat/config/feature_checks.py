@@ -17,6 +17,7 @@ from vllm.platforms import current_platform
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.resolve import to_flag
+from elastic_daemon.vllm_compat import versions
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored, warn_replaced
 
@@ -77,6 +78,14 @@ def _supported_moe_backend(flag: str, backend: str) -> str:
         return backend
     warn_replaced(f"{flag} {backend}", AUTO_BACKEND, FUSED_ALL2ALL_REASON)
     return AUTO_BACKEND
+
+
+def check_library_versions(config: VllmConfig, ranks_per_gpu: int) -> None:
+    """Raise ConfigError for GPU features that need more than the oldest supported torch and its NCCL."""
+    if ranks_per_gpu > 1:
+        versions.require_nccl(versions.MIN_NCCL_FOR_SHARED_GPUS, "--ranks-per-gpu")
+    if config.compilation_config.cudagraph_mm_encoder:
+        versions.require_torch(versions.MIN_TORCH_FOR_ENCODER_GRAPHS, "--compilation-config cudagraph_mm_encoder")
 
 
 def warn_about_fault_isolation(config: VllmConfig, ranks_per_gpu: int) -> None:

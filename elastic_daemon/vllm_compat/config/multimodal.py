@@ -98,9 +98,9 @@ def disable_mm_processor_cache(config: VllmConfig) -> None:
         mm_config.mm_processor_cache_gb = 0
 
 
-def keep_computed_mm_inputs(config: VllmConfig) -> None:
+def keep_computed_mm_inputs() -> None:
     """Send model runner V1 all images of a request, including those whose tokens are already computed."""
-    if VLLM.uses_runner_v1(config):
+    if VLLM.has_runner_v1:
         patches.apply(
             "runner_v1.keep_mm_data", scheduler_output, strip_covered_mm_data=lambda features, *_, **__: features
         )

@@ -11,7 +11,6 @@ from vllm.config import CUDAGraphMode, ParallelConfig, VllmConfig
 
 from elastic_daemon import patches
 from elastic_daemon.patches.overrides import override_attrs
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import multimodal
 from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 from elastic_daemon.vllm_compat.kv_transfer import connectors
@@ -44,12 +43,10 @@ def get_required_config(config: VllmConfig) -> tuple[tuple[str, str], ...]:
         values["--speculative-config.num_speculative_tokens"] = config.speculative_config.num_speculative_tokens
     if (watermark := config.watermark_config) is not None:  # The key may come from a file. 16 bits do not leak it.
         values["a digest of the key of --watermark-config"] = hashlib.sha256(b"%d" % watermark.key).hexdigest()[:4]
-    if on_gpus := config.device_config.device_type != "cpu":
-        values["VLLM_USE_V2_MODEL_RUNNER"] = int(not VLLM.uses_runner_v1(config))
     if not is_gpuless():
         values["--max-num-batched-tokens"] = scheduler.max_num_batched_tokens
         values["--max-num-seqs"] = scheduler.max_num_seqs
-    if on_gpus and not is_gpuless():
+    if config.device_config.device_type != "cpu" and not is_gpuless():
         values["--compilation-config.cudagraph_mode"] = compilation.cudagraph_mode.name
         if compilation.cudagraph_mode != CUDAGraphMode.NONE:  # Each rank pads a step to its own next capture size.
             values["--cudagraph-capture-sizes"] = " ".join(map(str, compilation.cudagraph_capture_sizes))
@@ -90,7 +87,7 @@ class RankParallelConfig(ParallelConfig):
             return super().compute_hash()
 
     def compile_factors(self) -> Any:
-        """The name of `compute_hash` since vLLM 0.35."""
+        """The name of `compute_hash` in vLLM 0.36."""
         with self._without_group_size():
             return super().compile_factors()
 
@@ -110,7 +107,7 @@ def build_rank_config(config: VllmConfig, plan: RankPlan) -> VllmConfig:
     set_rank_plan(rank_config, plan)
     connectors.assign_engine_id(rank_config)
     multimodal.disable_mm_processor_cache(rank_config)
-    multimodal.keep_computed_mm_inputs(config)
+    multimodal.keep_computed_mm_inputs()
     if plan.tp_worker_fds:
         parallel.worker_cls = TP_DRIVER_WORKER_CLASSES[rank_config.device_config.device_type]
     parallel.tensor_parallel_size = parallel.world_size = plan.shards  # May be smaller than configured.

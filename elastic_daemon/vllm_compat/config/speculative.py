@@ -1,20 +1,16 @@
 """Check and adjust speculative decoding, so that draft tokens can be rolled back after a loss."""
 
 import copy
-import os
-from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
 import torch
-from vllm import envs
 from vllm.config import ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental, warn_ignored, warn_replaced
-from elastic_daemon.vllm_compat.versions import V0_35
 
 SUPPORTED_METHODS: Final = ("ngram", "mtp", "eagle", "eagle3", "draft_model")
 """These keep their state per request, or in a draft model whose experts can move."""
@@ -22,30 +18,9 @@ SUPPORTED_METHODS: Final = ("ngram", "mtp", "eagle", "eagle3", "draft_model")
 INEXACT_REJECTION_METHODS: Final = {"synthetic": "at random", "fly": "that the model would not have sampled"}
 """Which draft tokens each accepts. The output would depend on the step boundaries."""
 
-V2_RUNNER_ENV: Final = "VLLM_USE_V2_MODEL_RUNNER"
 
 DraftModelLoader = Callable[[VllmConfig, ModelConfig, str], torch.nn.Module]
 """The last argument is the prefix of the layer names, which must differ from the target model's."""
-
-
-def adjust_speculative_args(args: Namespace, device: str) -> None:
-    """On vLLM 0.32, select model runner V1 and synchronous scheduling. Raise ConfigError if V2 was requested."""
-    drafts = (args.speculative_config, args.spec_method, args.spec_model) != (None, None, None)
-    if not drafts or device == "cpu" or not VLLM.has_runner_v1:
-        return
-    if envs.VLLM_USE_V2_MODEL_RUNNER:
-        raise ConfigError(
-            f"--speculative-config with {V2_RUNNER_ENV}=1: with this vLLM, draft tokens can be rolled back only on "
-            "model runner V1; unset the variable"
-        )
-    os.environ[V2_RUNNER_ENV] = "0"
-    disable_async_scheduling(args, "draft tokens can be rolled back only one step at a time")
-
-
-def disable_async_scheduling(args: Namespace, reason: str) -> None:
-    if args.async_scheduling:
-        warn_replaced("--async-scheduling", "--no-async-scheduling", reason)
-    args.async_scheduling = False
 
 
 def check_speculative_config(config: VllmConfig, max_ranks: int, *, experimental: bool = False) -> None:
@@ -61,8 +36,10 @@ def check_speculative_config(config: VllmConfig, max_ranks: int, *, experimental
             f"--speculative-config: method {speculative.method!r} is not supported, because rolling back its draft "
             f"tokens is untested; use one of {', '.join(SUPPORTED_METHODS)}"
         )
-    if config.model_config.is_hybrid:
-        _check_recurrent_rollback(speculative.method, config.device_config.device_type)
+    if config.model_config.is_hybrid and config.device_config.device_type == "cpu":
+        raise ConfigError(
+            "--speculative-config: on CPU, vLLM's recurrent layers do not always roll back draft tokens; remove it"
+        )
     if (method := speculative.rejection_sample_method) in INEXACT_REJECTION_METHODS:
         raise ConfigError(
             f"--speculative-config: rejection_sample_method {method!r} is not supported: it accepts draft tokens "
@@ -81,19 +58,6 @@ def check_speculative_config(config: VllmConfig, max_ranks: int, *, experimental
             "--speculative-config num_speculative_tokens_per_batch_size",
             f"num_speculative_tokens {speculative.num_speculative_tokens}",
             "all ranks must draft the same number of tokens, whatever their batch size",
-        )
-
-
-def _check_recurrent_rollback(method: str, device: str) -> None:
-    """Recurrent layers keep one state per draft token, and must continue from the last accepted one."""
-    if device == "cpu":
-        raise ConfigError(
-            "--speculative-config: on CPU, vLLM's recurrent layers do not always roll back draft tokens; remove it"
-        )
-    if method == "ngram" and VLLM.has_runner_v1:  # https://github.com/vllm-project/vllm/issues/39273
-        raise ConfigError(
-            "--speculative-config: with this vLLM, recurrent layers lose accepted tokens when method 'ngram' proposes "
-            f"none, which corrupts the output; use another method, or vLLM {V0_35}"
         )
 
 

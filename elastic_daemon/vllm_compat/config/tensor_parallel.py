@@ -6,10 +6,7 @@ from vllm.config import ModelConfig, PassConfig, VllmConfig
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental, warn_replaced
-from elastic_daemon.vllm_compat.config.speculative import disable_async_scheduling
-from elastic_daemon.vllm_compat.versions import V0_35
 
 TESTED_ARCHS = frozenset(
     {
@@ -49,7 +46,7 @@ TESTED_MULTIMODAL_ARCHS = frozenset(
 )
 """Checked by `tests/chaos/features/test_multimodal.py`."""
 ARCH_ALIASES = {"Qwen3OmniMoeThinkerForConditionalGeneration": "Qwen3OmniMoeForConditionalGeneration"}
-"""Names that vLLM uses since 0.35."""
+"""The names in vLLM 0.36."""
 TESTED_TRANSFORMERS_ARCHS = frozenset(
     {"Dots1ForCausalLM", "OlmoeForCausalLM", "Qwen2MoeForCausalLM", "SolarOpenForCausalLM"}
 )
@@ -64,7 +61,10 @@ def adjust_tp_args(args: Namespace, device: str) -> None:
     """Disable the vLLM features that a TP rank cannot use, before vLLM builds its config."""
     if args.tensor_parallel_size == 1:
         return
-    disable_async_scheduling(args, "the TP workers of a rank compare their tokens after each step")
+    if args.async_scheduling:
+        reason = "the TP workers of a rank compare their tokens after each step"
+        warn_replaced("--async-scheduling", "--no-async-scheduling", reason)
+    args.async_scheduling = False
     if device != "cpu":  # Otherwise vLLM counts GPUs, which ranks may share. LocalExecutor replaces this later.
         args.distributed_executor_backend = "mp"
         _disable_fused_collectives(args)
@@ -75,7 +75,7 @@ def _disable_fused_collectives(args: Namespace) -> None:
     peers while it builds its model."""
     no_sizes: object = staticmethod(dict)  # FlashInfer's fused all-reduce is then enabled for no group size.
     patches.apply("tensor_parallel.no_fused_allreduce", PassConfig, default_fi_allreduce_fusion_max_size_mb=no_sizes)
-    VLLM.shard_attention_by_heads(args)
+    args.attention_config.sparse_mla_shard_q = False  # shard by heads, even for long prompts
     if args.enable_batch_sharded_sampling:
         args.enable_batch_sharded_sampling = False
         reason = "every TP worker samples all tokens, so that they can be compared"
@@ -98,7 +98,6 @@ def check_tp_config(config: VllmConfig, max_ranks: int, *, experimental: bool) -
 def _untested_gpu_feature(config: VllmConfig, ranks: int) -> str:
     piecewise = config.compilation_config.cudagraph_mode.has_piecewise_cudagraphs()
     features = {
-        f"a vLLM other than {V0_35}": not VLLM.scaled_down_models_tested,
         "--enable-lora": config.lora_config is not None,
         "KV cache offloading": config.kv_transfer_config is not None,
         "several ranks and --speculative-config": ranks > 1 and config.speculative_config is not None,

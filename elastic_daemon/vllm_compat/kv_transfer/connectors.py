@@ -22,10 +22,8 @@ from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 from vllm.v1.kv_offload.factory import OffloadingSpecFactory
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental, warn_replaced
 from elastic_daemon.vllm_compat.kv_transfer import offloading
-from elastic_daemon.vllm_compat.versions import V0_35
 
 SIMPLE_OFFLOAD_CONNECTOR: Final = "SimpleCPUOffloadConnector"
 
@@ -142,7 +140,6 @@ def _adjust_remote_kv_args(args: Namespace, device: str, *, experimental: bool) 
         reason = "the prefill role is not tested on GPUs: such requests get status 400, unless you add --experimental"
         warn_replaced("--kv-transfer-config kv_role kv_both", transfer.kv_role, reason)
     untested = {
-        f"on GPUs with a vLLM other than {V0_35}": on_gpus and not VLLM.scaled_down_models_tested,
         "for prefill on GPUs": on_gpus and transfer.is_kv_producer,
         "with --speculative-config": args.speculative_config is not None,
         "with --enable-lora": args.enable_lora,

@@ -229,7 +229,7 @@ class ElasticNixlWorker(NixlPullConnectorWorker):
         return done, failed
 
     def _reap_expired_send_leases(self, done_sending: set[str]) -> None:
-        """Process the heartbeats that arrived during a stall before expiring leases. vLLM 0.35 frees blocks first."""
+        """Process the heartbeats that arrived during a stall before expiring leases. vLLM 0.36 frees blocks first."""
         if self._reqs_to_send:
             done_sending |= self._get_new_notifs()
         super()._reap_expired_send_leases(done_sending)

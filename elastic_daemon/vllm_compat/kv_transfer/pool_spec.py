@@ -59,7 +59,7 @@ class PoolLoadSpec(LoadStoreSpec):
     groups: list[int]
     locations: list[Location]
     block_ids: list[int] = field(default_factory=list)
-    """Set by the connector, because vLLM 0.35 gives a worker only addresses."""
+    """Set by the connector, because vLLM 0.36 gives a worker only addresses."""
 
 
 class PoolSpec(OffloadingSpec):

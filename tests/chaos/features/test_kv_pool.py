@@ -31,6 +31,7 @@ def segments(cluster: Cluster) -> set[Path]:
 
 
 @pytest.mark.ci
+@pytest.mark.newer_vllm
 def test_killed_ranks_request_is_restored_after_a_supervisor_failover(socket_dir: Path) -> None:
     with Cluster(socket_dir / "run", *TWO_RANKS) as cluster:
         directory, files = pool_dir(cluster), segments(cluster)

@@ -77,6 +77,7 @@ def test_embeddings_mix_with_tokens_whose_embedding_layer_has_a_lora_adapter(clu
     assert cluster.events("rank_excluded") == lost
 
 
+@pytest.mark.newer_vllm
 def test_embeddings_give_the_output_of_their_tokens_through_a_kill(cluster):
     tokens = run_embedded(cluster, during=lambda: cluster.kill(0))
     assert tokens == [one.token_ids for one in expected_streams(max_tokens=TOKENS)]

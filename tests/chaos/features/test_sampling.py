@@ -69,6 +69,7 @@ def run(cluster: Cluster, **disturbance: Any) -> list[Stream]:
     return run_streams(cluster, [prompt for _, prompt in STREAMS], TOKENS, bodies=bodies, in_order=True, **disturbance)
 
 
+@pytest.mark.newer_vllm
 def test_every_kind_of_sampling_resumes_identically(cluster: Cluster) -> None:
     reference = run(cluster)
     by_kind: dict[str, set[str]] = {}

@@ -123,6 +123,7 @@ def test_a_new_head_adopts_the_ranks_until_the_head_timeout(socket_dir):
 
 
 @pytest.mark.ci
+@pytest.mark.newer_vllm
 def test_streams_on_a_workers_port_continue_on_the_next_head(socket_dir):
     def replace_head():
         signal_all(first, signal.SIGKILL)

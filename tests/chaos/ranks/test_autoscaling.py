@@ -24,6 +24,7 @@ def wait_for_size(cluster: Cluster, size: int) -> None:
     cluster.wait_for(lambda: len(cluster.active()) == size and cluster.health()["status"] == "ok")
 
 
+@pytest.mark.newer_vllm
 def test_two_ranks_grow_to_four_under_load_and_return(socket_dir: Path) -> None:
     with Cluster(socket_dir / "run", *FLAGS) as cluster, httpx.Client(base_url=cluster.url, timeout=60) as client:
         pool = cluster.runtime_dir / "scratch" / "kv-pool"

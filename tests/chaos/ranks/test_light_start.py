@@ -53,6 +53,7 @@ def test_rank_dies_during_the_fill(tmp_path, victim):
         wait_until_filled(cluster, 2)
 
 
+@pytest.mark.newer_vllm
 def test_supervisor_dies_before_the_fill_is_complete(tmp_path):
     with Cluster(tmp_path / "run", *TWO_OF_THREE) as cluster, under_load(cluster):
         supervisor = cluster.supervisor_pid

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.newer_vllm
 
 
 def prompt_of(request: EngineCoreRequest) -> list[int]:
-    """Return the prompt as a list, because vLLM 0.35 sends an array."""
+    """Return the prompt as a list, because vLLM 0.36 sends an array."""
     assert request.prompt_token_ids is not None
     return list(request.prompt_token_ids)
 

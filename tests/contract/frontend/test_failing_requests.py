@@ -129,7 +129,7 @@ def make_llm(state, monkeypatch, **attributes):
     """Call `make_llm` with a mock `AsyncLLM` around the test's output processor."""
     llm = Mock(output_processor=state.processor, **attributes)
     monkeypatch.setattr(openai_app, "ResumableAsyncLLM", lambda **_: llm)
-    monkeypatch.setattr(VLLM, "uses_runner_v1", lambda _: True)
+    monkeypatch.setattr(VLLM, "has_runner_v1", True)
     return openai_app.make_llm(Mock(config=state.client.vllm_config), state.client)
 
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.contract
 async def test_clients_wait_in_the_backlog_until_the_first_membership(api_servers, socket_dir, record_property):
     async with start_standby(socket_dir, "--api-server-count", str(api_servers)) as standby:
         required = dict(standby.model_info.required_config)
-        assert required.keys() >= {"--dtype", "--max-model-len", "VLLM_USE_V2_MODEL_RUNNER"}
+        assert required.keys() >= {"--dtype", "--max-model-len"}
         assert not required.keys() & {"--max-num-seqs", "--max-num-batched-tokens", "--cudagraph-capture-sizes"}
 
         models = asyncio.create_task(standby.http.get("/v1/models"))  # needs no rank

@@ -257,7 +257,7 @@ FAMILIES = {
 ON_GPU = frozenset(
     {
         "afmoe", "cohere2_moe", "dots1", "ernie4_5_moe", "exaone_moe", "gemma4", "glm4_moe", "granitemoe",
-        "granitemoehybrid", "hy_v3", "jamba", "lfm2_moe", "llama4", "mimo_v2", "minimax_m2", "olmoe", "qwen2_moe",
+        "granitemoehybrid", "hy_v3", "lfm2_moe", "llama4", "mimo_v2", "minimax_m2", "olmoe", "qwen2_moe",
         "qwen3_moe", "solar_open", "step3p5",
     }
 )  # fmt: skip

@@ -21,7 +21,6 @@ from elastic_daemon.settings import sources as settings_sources
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.settings.vllm_flags import find_unsupported_flags
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.kv_transfer import connectors
 from tests.contract.models.published_models import DRAFTING, MODELS
@@ -110,10 +109,7 @@ def _named(word: str) -> str:
 
 def _kv_transfer_error(args: Namespace) -> ConfigError | None:
     """Return why the command's KV transfer is refused, assuming that its packages are installed."""
-    with (
-        mock.patch.object(nixl_utils, "NixlWrapper", object),
-        mock.patch.object(VLLM, "scaled_down_models_tested", True),
-    ):
+    with mock.patch.object(nixl_utils, "NixlWrapper", object):
         try:
             connectors.adjust_kv_transfer_args(args, "cuda")
         except ConfigError as error:

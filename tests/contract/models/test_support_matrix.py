@@ -10,16 +10,14 @@ from vllm.distributed import nixl_utils
 from bench.gpu.formats.checkpoints import FORMATS
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources
-from elastic_daemon.vllm_compat.by_version import VLLM, Vllm032, Vllm035, Vllm036
 from elastic_daemon.vllm_compat.config import speculative as speculation
 from elastic_daemon.vllm_compat.config import tensor_parallel
 from elastic_daemon.vllm_compat.config.build import (
-    SCALED_DOWN_QUANT_FORMATS,
     TESTED_QUANT_FORMATS,
     _untested_quantization,
 )
 from elastic_daemon.vllm_compat.kv_transfer import connectors
-from elastic_daemon.vllm_compat.versions import check_version, check_version_tested
+from elastic_daemon.vllm_compat.versions import V0_36, check_version
 from scripts.support_matrix_doc import STATUSES, load_rows
 from tests.contract.models.families import FAMILIES, ON_GPU
 from tests.contract.models.multimodal_prompts import READERS
@@ -30,20 +28,16 @@ ROWS = load_rows()
 ALL_ROWS = [row for rows in ROWS.values() for row in rows]
 OPTION_ROWS = [row for row in ALL_ROWS if row.options and not row.method]
 OPTIONS = sorted({option for row in OPTION_ROWS for option in row.options})
-VERSIONS = {"vllm-0.32": ("0.32.0", Vllm032), "vllm-0.36": ("0.36.0", Vllm036)}
-DEFAULT_VERSION = "0.35.0", Vllm035
 
 
 @pytest.fixture
 def select_version(monkeypatch):
-    """Make the gate see the vLLM version that is named in a row's options."""
+    """Make the gate see the GPU's vLLM, and the build of torch that a row's options name."""
     monkeypatch.setattr(nixl_utils, "NixlWrapper", object)
 
     def select(options):
-        release, version = next((VERSIONS[option] for option in options if option in VERSIONS), DEFAULT_VERSION)
-        monkeypatch.setattr("vllm.__version__", release)
+        monkeypatch.setattr("vllm.__version__", V0_36)
         monkeypatch.setattr("torch.version.hip", "7.2" if "rocm" in options else None)
-        monkeypatch.setattr(VLLM, "scaled_down_models_tested", version.scaled_down_models_tested)
 
     return select
 
@@ -86,7 +80,6 @@ def run_gate(options, architecture, *, experimental, transformers_backend=False)
     if "kv-pool" in options:
         SettingsSources({"device": "cuda", "kv_pool_size": 1, "experimental": experimental}, environ={}).load()
     check_version("cuda")
-    check_version_tested(experimental=experimental)
     connectors.adjust_kv_transfer_args(args, "cuda", experimental=experimental)
     speculation.check_speculative_config(config, ranks, experimental=experimental)
     tensor_parallel.check_tp_config(config, ranks, experimental=experimental)
@@ -112,8 +105,6 @@ def test_every_combination_of_options_has_the_status_of_its_most_restricted_row(
     """This also finds a restriction in the gate that has no row."""
     mismatches = {}
     for options in (set(chosen) for size in range(len(OPTIONS) + 1) for chosen in combinations(OPTIONS, size)):
-        if options >= VERSIONS.keys():
-            continue
         select_version(options)
         statuses = [row.status for row in OPTION_ROWS if options >= set(row.options)]
         documented = max(statuses, key=STATUSES.index, default="supported")
@@ -150,7 +141,7 @@ def test_status_of_each_weight_format(row, select_version):
 
 def test_all_weight_formats_are_listed():
     supported = [row for row in ROWS["formats"] if row.status == "supported"]
-    assert {row.method for row in supported if row.method} == TESTED_QUANT_FORMATS | SCALED_DOWN_QUANT_FORMATS
+    assert {row.method for row in supported if row.method} == TESTED_QUANT_FORMATS
     assert {name for row in supported for name in row.checkpoints} == FORMATS.keys()
 
 

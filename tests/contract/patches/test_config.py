@@ -12,7 +12,7 @@ from vllm.sampling_params import SamplingParams
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import tensor_parallel
 from elastic_daemon.vllm_compat.kv_transfer import offloading
-from elastic_daemon.vllm_compat.versions import V0_35
+from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.rank.installed import needs
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm, pytest.mark.usefixtures("undo_patches")]
@@ -37,7 +37,7 @@ def test_each_tp_worker_keeps_its_own_engine_id(monkeypatch):
     assert transfer.engine_id == "own"
 
 
-@needs(V0_35)
+@needs(V0_36)
 def test_prompt_logprobs_are_allowed_with_adapters_on_the_lm_head():
     config, params = LoRAConfig(enable_embedding_modules=True), SamplingParams(prompt_logprobs=1)
     with pytest.raises(VLLMValidationError):

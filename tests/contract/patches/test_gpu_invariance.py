@@ -20,7 +20,6 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches.batch_invariance import nccl_channels_unpinned
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
 from elastic_daemon.rank.worker.invariant_layers import prepare_gpu_model
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import batch_invariance
 from elastic_daemon.vllm_compat.config.batch_invariance import BATCH_INVARIANT_ENV
 
@@ -121,10 +120,6 @@ def test_encoder_with_dynamic_fp8_scales_is_logged(dtype, scales, named):
     mm_config = MultiModalConfig()
     mm_config.mm_encoder_attn_dtype, mm_config.mm_encoder_fp8_scale_path = dtype, scales
     assert sum("--mm-encoder-fp8-scale-path" in line["reason"] for line in configured(mm_config=mm_config)[1]) == named
-
-
-def test_version_with_batch_variant_layers_is_logged():
-    assert any(line["event"] == "tokens_may_differ" for line in configured()[1]) is bool(VLLM.batch_variant_layers)
 
 
 @pytest.mark.parametrize(

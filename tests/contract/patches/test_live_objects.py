@@ -4,7 +4,6 @@ import importlib
 import sys
 
 import pytest
-from vllm.triton_utils import HAS_TRITON
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
@@ -36,8 +35,6 @@ def test_an_unregistered_patch_is_noticed():
 def test_the_startup_check_accepts_the_installed_libraries(device, monkeypatch):
     """With all target modules imported, including those of GPU-only patches."""
     required = {key: patch for key, patch in patches.CATALOG.items() if patches.is_needed(key) and not patch.optional}
-    if not HAS_TRITON:
-        required.pop("invariance.top_p", None)  # vLLM defines a target only with Triton, which GPU builds have
     for patch in required.values():
         for target in patch.targets:
             importlib.import_module(target.partition(":")[0])

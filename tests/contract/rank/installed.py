@@ -4,8 +4,8 @@ import pytest
 import vllm
 from packaging.version import Version
 
-from elastic_daemon.settings.vllm_flags import SINCE_0_35, SINCE_0_36
-from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from elastic_daemon.settings.vllm_flags import SINCE_0_36
+from elastic_daemon.vllm_compat.versions import V0_36
 
 
 def has(version):
@@ -17,7 +17,5 @@ def needs(version):
     return pytest.mark.skipif(not has(version), reason=f"came with vLLM {version}")
 
 
-LATER_FLAGS = frozenset().union(
-    *(flags for version, flags in ((V0_35, SINCE_0_35), (V0_36, SINCE_0_36)) if not has(version))
-)
+LATER_FLAGS = frozenset() if has(V0_36) else SINCE_0_36
 """Flags that the installed vLLM does not have yet."""

@@ -1,4 +1,4 @@
-"""The adapters for newer vLLM versions, as far as they can be tested without those versions installed."""
+"""The adapters of both vLLM versions."""
 
 import dataclasses
 import inspect
@@ -18,30 +18,29 @@ from vllm.v1.fault_tolerance import fault_tolerant_wrapper
 
 from elastic_daemon.rank.distributed.epoch_groups import EpochGroup, WarmupProcessGroup
 from elastic_daemon.rank.engine.core import ElasticFaultSentinel
-from elastic_daemon.vllm_compat.by_version import DEFAULT_GPU_MEMORY_UTILIZATION, VLLM, Vllm032, Vllm035, Vllm036
+from elastic_daemon.vllm_compat.by_version import DEFAULT_GPU_MEMORY_UTILIZATION, VLLM, Vllm032, Vllm036
 from elastic_daemon.vllm_compat.config import tensor_parallel
 from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from tests.contract.frontend.fake_engines import request
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
-NEWER: Vllm035 = object.__new__(Vllm035)
+NEWER: Vllm036 = object.__new__(Vllm036)
 """Created without `__init__`, which imports modules of that version."""
 
 
-@pytest.mark.parametrize("newer", [Vllm035, Vllm036])
-def test_all_adapters_have_the_same_interface(newer) -> None:
-    methods = {name for name, _ in inspect.getmembers(newer) if not name.startswith("_")}
+def test_both_adapters_have_the_same_interface() -> None:
+    methods = {name for name, _ in inspect.getmembers(Vllm036) if not name.startswith("_")}
     assert methods == {name for name, _ in inspect.getmembers(Vllm032) if not name.startswith("_")}
     for name in methods:
-        ours, theirs = getattr(newer, name), getattr(Vllm032, name)
+        ours, theirs = getattr(Vllm036, name), getattr(Vllm032, name)
         if callable(ours):
             assert len(inspect.signature(ours).parameters) == len(inspect.signature(theirs).parameters), name
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, DEFAULT_GPU_MEMORY_UTILIZATION), (0.5, 0.5)])
 def test_kv_cache_is_sized_before_the_warmup(given: float | None, expected: float) -> None:
-    """By default vLLM 0.35 takes all memory that is free after the warm-up, leaving none for later groups."""
+    """By default vLLM 0.36 takes all memory that is free after the warm-up, leaving none for later groups."""
     args = Namespace(enable_extensible_kv_cache=None, gpu_memory_utilization=given)
     NEWER.set_memory_defaults(args)
     assert (args.enable_extensible_kv_cache, args.gpu_memory_utilization) == (False, expected)
@@ -98,7 +97,7 @@ def test_tested_architectures_use_vllms_names():
 
 def test_installed_version_has_an_adapter() -> None:
     adapter: Any = type(VLLM)
-    assert adapter in (Vllm032, Vllm035, Vllm036)
+    assert adapter in (Vllm032, Vllm036)
 
 
 def test_missing_options_are_those_that_the_installed_vllm_lacks() -> None:

@@ -19,7 +19,6 @@ from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.rank.worker.runner_v2 import ElasticRunnerV2
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.kv_transfer import connectors, offloading
 from elastic_daemon.vllm_compat.versions import V0_36
@@ -124,7 +123,6 @@ CONSUMER_FLAGS = ["--kv-transfer-config", '{"kv_connector": "NixlConnector", "kv
 
 def test_prefill_role_on_gpus_is_experimental(monkeypatch):
     monkeypatch.setattr(nixl_utils, "NixlWrapper", object)
-    monkeypatch.setattr(VLLM, "scaled_down_models_tested", True)
 
     def adjusted_role(role, device, **options):
         args = parse_vllm_flags([word.replace("kv_consumer", role) for word in CONSUMER_FLAGS])
@@ -141,11 +139,7 @@ def test_prefill_role_on_gpus_is_experimental(monkeypatch):
     ("flags", "device", "pattern"),
     [
         ([], "cpu", None),
-        (
-            [],
-            "cuda",
-            None if VLLM.scaled_down_models_tested else "0.35.*--experimental",
-        ),
+        ([], "cuda", None),
         (["--enable-lora"], "cpu", "--enable-lora.*--experimental"),
         (["--speculative-config", '{"method": "ngram"}'], "cpu", "with --speculative-config"),
         (["--tensor-parallel-size", "2"], "cpu", "--tensor-parallel-size"),

@@ -1,7 +1,7 @@
 """vLLM symbols that the daemon relies on: LoRA adapters."""
 
-from elastic_daemon.vllm_compat.versions import V0_35, V0_36
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _LORA = "vllm.lora"
 _RUNNER = "vllm.v1.worker.lora_model_runner_mixin.LoRAModelRunnerMixin"
@@ -27,13 +27,13 @@ ADAPTERS = (
     ReliedOn(
         "vllm.config.LoRAConfig.enable_embedding_modules",
         "set if an adapter changes the embedding or the LM head",
-        since=V0_35,
+        since=V0_36,
     ),
     ReliedOn(
         "vllm.config.LoRAConfig.validate_prompt_logprobs",
         "replaced in that case, so that prompt logprobs use the adapter",
         ("self", "params"),
-        since=V0_35,
+        since=V0_36,
     ),
     ReliedOn(
         f"{_LORA}.peft_helper.PEFTHelper.from_local_dir",
@@ -45,7 +45,7 @@ ADAPTERS = (
         "rejects adapter features that vLLM does not support",
         ("self", "lora_config"),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(
             f"{_LORA}.lora_model.LoRAModel.from_lora_tensors", "builds an adapter from tensors in memory", _OF_TENSORS
         ),

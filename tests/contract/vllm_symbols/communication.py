@@ -1,6 +1,6 @@
 """vLLM symbols that the daemon relies on: groups and collectives."""
 
-from elastic_daemon.vllm_compat.versions import V0_35
+from elastic_daemon.vllm_compat.versions import V0_32, V0_36
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _GROUPS = "vllm.distributed.parallel_state"
@@ -31,7 +31,7 @@ COMMUNICATION = (
         "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer",
         "mistakes its shard of a single token for the whole, so it is given the whole",
         attributes=("use_sequence_parallel_moe",),
-        until=V0_35,
+        until=V0_32,
     ),
     *since_0_36(
         ReliedOn(
@@ -48,7 +48,7 @@ COMMUNICATION = (
         (),
     ),
     ReliedOn(
-        "vllm.config.AttentionConfig", "disabled for the same reason", attributes=("sparse_mla_shard_q",), since=V0_35
+        "vllm.config.AttentionConfig", "disabled for the same reason", attributes=("sparse_mla_shard_q",), since=V0_36
     ),
     ReliedOn(f"{_GROUPS}.get_ep_group", "ours", ()),
     ReliedOn(

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from elastic_daemon.vllm_compat.versions import V0_35
+from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.vllm_symbols.relied_on import ReliedOn, until_0_32
 
 _BASE = "vllm.v1.spec_decode.llm_base_proposer.SpecDecodeBaseProposer"
@@ -53,7 +53,7 @@ ON_RUNNER_V2 = (
 
 DRAFTING = (
     *until_0_32(ON_RUNNER_V1),
-    *(replace(one, since=V0_35) for one in ON_RUNNER_V2),
+    *(replace(one, since=V0_36) for one in ON_RUNNER_V2),
     ReliedOn("vllm.compilation.backends.set_model_tag", "as in vLLM's drafters", ("tag", "is_encoder")),
     ReliedOn("vllm.model_executor.model_loader.utils.get_draft_load_config", "as in vLLM's drafters", ("vllm_config",)),
     ReliedOn("vllm.v1.engine.core.EngineCore.post_step", "hands drafts to the scheduler", ("self", "model_executed")),

@@ -1,7 +1,7 @@
 """vLLM symbols that the daemon relies on: the front end's side of the engines."""
 
 from elastic_daemon.vllm_compat.versions import V0_36
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, stats_renamed
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36, stats_renamed
 
 _CLIENT = "vllm.v1.engine.core_client"
 _SOCKET = ("ctx", "path", "socket_type", "bind", "identity", "linger", "router_handover", "listener")
@@ -160,7 +160,7 @@ ENGINE_CLIENT = (
     ReliedOn(f"{_CLIENT}.MPClient", "compares the caches of ranks", attributes=("_kv_cache_groups",), since=V0_36),
     ReliedOn("vllm.v1.serial_utils.MsgpackEncoder.encode", "messages to ranks and from them", ("self", "obj")),
     ReliedOn("vllm.v1.serial_utils.MsgpackDecoder.decode", "messages of ranks", ("self", "bufs")),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(
             "vllm.utils.network_utils.make_zmq_socket", "the front end's sockets, and a rank's for outputs", _SOCKET
         ),

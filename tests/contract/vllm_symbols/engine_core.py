@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
+from elastic_daemon.vllm_compat.versions import V0_32, V0_36
 from tests.contract.vllm_symbols.relied_on import ReliedOn, stats_renamed
 
 _CORE = "vllm.v1.engine.core"
@@ -135,7 +135,6 @@ ENGINE_CORE = (
         ("self", "local_unfinished"),
     ),
     replace(_SYNC, parameters=_AGREED, until=V0_32),
-    replace(_SYNC, parameters=("self", *_AGREED), since=V0_35, until=V0_35),
     replace(_SYNC, parameters=("self", *_AGREED, "scheduler_state"), since=V0_36),
     ReliedOn(
         "vllm.v1.fault_tolerance.fault_tolerant_wrapper",

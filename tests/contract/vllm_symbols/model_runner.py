@@ -1,7 +1,7 @@
 """vLLM symbols that the daemon relies on: workers and model runners."""
 
-from elastic_daemon.vllm_compat.versions import V0_35, V0_36
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, until_0_32
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36, until_0_32
 
 _WORKER = "vllm.v1.worker"
 _RUNNER = f"{_WORKER}.gpu"
@@ -36,7 +36,7 @@ MODEL_RUNNER = (
         "makes MoE layers break a CUDA graph; reads VLLM_USE_BREAKABLE_CUDAGRAPH when it decorates",
         ("fn",),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(
             "vllm.compilation.breakable_cudagraph.is_breakable_cudagraph_enabled",
             "whether graphs are split without a compiler",
@@ -92,7 +92,7 @@ MODEL_RUNNER = (
         "replaces it there",
         ("self", "positions", "query", "key"),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(f"{_MAMBA_2}.get_kv_cache_spec", "patched on CPU, whose kernel saves no mid-step states"),
         symbol=f"{_MAMBA_2}.get_cache_checkpoint_alignment",
     ),
@@ -244,15 +244,8 @@ MODEL_RUNNER = (
         attributes=("vllm_flash_attn_version",),
     ),
     ReliedOn(
-        f"{_MASKS}.apply_top_k_top_p_triton",
-        "wrapped for batch invariance, under this name in topk_topp_sampler",
-        until=V0_35,
-    ),
-    ReliedOn(
         "vllm.model_executor.determinism.batch_invariant.pin_nccl_env",
         "a no-op while a GPU worker enters batch-invariant mode",
         ("pins",),
     ),
-    ReliedOn(f"{_MASKS}._SPLIT_MAX_BATCH", "above this many rows, top-p uses another kernel", until=V0_35),
-    ReliedOn(f"{_MASKS}._topp_split_count", "also wrapped there: its first argument is the rows", until=V0_35),
 )

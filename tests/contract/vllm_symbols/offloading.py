@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, since_0_36
+from elastic_daemon.vllm_compat.versions import V0_32, V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _TRANSFER = "vllm.distributed.kv_transfer"
 _CONNECTORS = f"{_TRANSFER}.kv_connector.v1"
@@ -20,7 +20,7 @@ OFFLOADING = (
         "base of ElasticOffloadingConnector, which cancels transfers",
         attributes=("connector_worker", "scheduler"),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(
             f"{_CONNECTORS}.offloading.scheduler.OffloadingConnectorScheduler",
             "tracks all transfers",
@@ -33,7 +33,7 @@ OFFLOADING = (
         "drops transfers in flight and resets the manager; we keep the manager's blocks",
         ("self",),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(
             f"{_CONNECTORS}.offloading.scheduler.TransferJobStatus",
             "describes a transfer",
@@ -42,7 +42,7 @@ OFFLOADING = (
         symbol=f"{_CONNECTORS}.offloading.common.TransferJobStatus",
         attributes=("is_store", "keys", "req_id", "trigger"),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(
             f"{_CONNECTORS}.offloading.scheduler.GroupOffloadConfig",
             "the KV pool derives the keys of the blocks that it stores from it",
@@ -60,7 +60,7 @@ OFFLOADING = (
         "holds the queued and the finished transfers",
         attributes=("_connector_worker_meta", "_load_jobs", "_unsubmitted_store_jobs", "worker"),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(
             f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_store",
             "completes or fails a store",
@@ -69,7 +69,6 @@ OFFLOADING = (
         parameters=("self", "keys", "req_context", "trigger", "success"),
     ),
     replace(_OF_A_REQUEST, symbol=f"{_CONNECTORS}.offloading.scheduler.RequestOffloadState", until=V0_32),
-    replace(_OF_A_REQUEST, since=V0_35, until=V0_35),
     replace(_OF_A_REQUEST, attributes=("make_req_context",), since=V0_36),
     ReliedOn(
         f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_load", "frees blocks", ("self", "keys", "req_context")
@@ -78,7 +77,7 @@ OFFLOADING = (
         ReliedOn(f"{_KEPT}.cpu.manager.CPUOffloadingManager._free_chunk", "drops a doubted chunk", ("self", "chunk")),
         parameters=("self", "key", "chunk"),
     ),
-    ReliedOn(_MOVES, "reports failed loads with the next step", attributes=("_failed_recving",), since=V0_35),
+    ReliedOn(_MOVES, "reports failed loads with the next step", attributes=("_failed_recving",), since=V0_36),
     ReliedOn(_MOVES, "reports loads that never started", attributes=("_rejected_loads",), since=V0_36),
     ReliedOn(
         f"{_KEPT}.base.OffloadingManager.commit_hits",
@@ -117,11 +116,11 @@ OFFLOADING = (
         _SCHEDULER,
         "counts loads and reserves blocks for them",
         attributes=("_aborted_kv_loads", "_kv_transfer_req_ids", "_parked_reservations"),
-        since=V0_35,
+        since=V0_36,
     ),
-    ReliedOn(f"{_SCHEDULER}._unreserve_parked", "cancels its load", ("self", "request"), since=V0_35),
+    ReliedOn(f"{_SCHEDULER}._unreserve_parked", "cancels its load", ("self", "request"), since=V0_36),
     ReliedOn(
-        f"{_CONNECTORS}.base.KVConnectorBase_V1.supports_transfer_polling", "disabled in our connectors", since=V0_35
+        f"{_CONNECTORS}.base.KVConnectorBase_V1.supports_transfer_polling", "disabled in our connectors", since=V0_36
     ),
     ReliedOn(
         f"{_TRANSFER}.kv_transfer_state._sync_engine_id_across_tp",

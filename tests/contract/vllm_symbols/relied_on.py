@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, base_version
+from elastic_daemon.vllm_compat.versions import V0_32, V0_36, base_version
 
 
 @dataclass(frozen=True)
@@ -28,20 +28,15 @@ class ReliedOn:
         )
 
 
-def since_0_35(old: ReliedOn, **changes: Any) -> tuple[ReliedOn, ReliedOn]:
-    """Return a symbol's entries for up to 0.32, and from 0.35 on."""
-    return replace(old, until=V0_32), replace(old, since=V0_35, **changes)
-
-
 def since_0_36(old: ReliedOn, **changes: Any) -> tuple[ReliedOn, ReliedOn]:
-    """Return a symbol's entries for up to 0.35, and from 0.36 on."""
-    return replace(old, until=V0_35), replace(old, since=V0_36, **changes)
+    """Return a symbol's entries for 0.32 and 0.36."""
+    return replace(old, until=V0_32), replace(old, since=V0_36, **changes)
 
 
 def stats_renamed(old: ReliedOn) -> tuple[ReliedOn, ReliedOn]:
-    """Return the entries of a function whose `log_stats` parameter became `collect_stats` in 0.35."""
+    """Return the entries of a function whose `log_stats` parameter became `collect_stats` in 0.36."""
     names = old.parameters or ()
-    return since_0_35(old, parameters=tuple("collect_stats" if name == "log_stats" else name for name in names))
+    return since_0_36(old, parameters=tuple("collect_stats" if name == "log_stats" else name for name in names))
 
 
 def until_0_32(symbols: Iterable[ReliedOn]) -> Iterator[ReliedOn]:

@@ -1,6 +1,6 @@
 """vLLM symbols that the daemon relies on: vLLM's connector that reads blocks of other servers by NIXL."""
 
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _NIXL = "vllm.distributed.kv_transfer.kv_connector.v1.nixl"
 _SCHEDULER = f"{_NIXL}.pull_scheduler.NixlPullConnectorScheduler"
@@ -45,7 +45,7 @@ REMOTE_BLOCKS = (
         "starts a read; ours falls back to a local prefill",
         ("self", "req_id", "meta"),
     ),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(f"{_WORKER}._handle_failed_transfer", "marks a request for local prefill", _FAILED),
         parameters=(*_FAILED, "error"),
     ),

@@ -1,6 +1,6 @@
 """vLLM symbols that the daemon relies on: the scheduler and its requests."""
 
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
+from elastic_daemon.vllm_compat.versions import V0_32, V0_36
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _SCHED = "vllm.v1.core.sched"
@@ -52,7 +52,7 @@ SCHEDULER = (
         "vllm.v1.request.Request",
         "counts steps in flight that sample for it",
         attributes=("num_output_placeholder_steps",),
-        since=V0_35,
+        since=V0_36,
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler",
@@ -135,7 +135,7 @@ SCHEDULER = (
         f"{_SCHED}.scheduler.Scheduler._reorder_waiting_by_cached_prefix",
         "extended: no request overtakes a replayed one",
         ("self",),
-        since=V0_35,
+        since=V0_36,
     ),
     *since_0_36(
         ReliedOn(
@@ -223,25 +223,25 @@ SCHEDULER = (
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager.allocate_slots",
         "wrapped: a request waits until its hit is written, or its adapter has a slot",
-        until=V0_35,
+        until=V0_32,
     ),
     ReliedOn(
         "vllm.v1.core.kv_cache_coordinator.HybridKVCacheCoordinator",
         "indicates whether there are such hits",
         attributes=("enable_partial_hash_hits",),
-        until=V0_35,
+        until=V0_32,
     ),
     ReliedOn(
         "vllm.v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager",
         "knows the blocks that the next step is to write",
         attributes=("_pending_cow_copies", "block_size", "req_to_blocks"),
-        until=V0_35,
+        until=V0_32,
     ),
     ReliedOn(
         "vllm.v1.core.single_type_kv_cache_manager.SlidingWindowManager.get_num_skipped_tokens",
         "identifies the short window of a convolution",
         ("self", "num_computed_tokens"),
-        until=V0_35,
+        until=V0_32,
     ),
     ReliedOn("vllm.v1.core.kv_cache_utils.KVCacheBlock", "one of them", attributes=("block_id",)),
     ReliedOn(
@@ -275,7 +275,7 @@ SCHEDULER = (
         "vllm.v1.request.Request",
         "as above",
         attributes=("get_prefix_cache_hit_limit", "prefix_cache_hit_limit"),
-        since=V0_35,
+        since=V0_36,
     ),
     ReliedOn(
         "vllm.v1.request.Request.append_output_token_ids",
@@ -305,7 +305,7 @@ SCHEDULER = (
         f"{_GRAMMARS}.StructuredOutputManager",
         "receives grammar backends that have already processed the vocabulary",
         attributes=("backends",),
-        since=V0_35,
+        since=V0_36,
     ),
     ReliedOn(f"{_GRAMMARS}.backend_xgrammar.XgrammarBackend", "created before any request needs it"),
     ReliedOn(f"{_GRAMMARS}.backend_guidance.GuidanceBackend", "created before any request needs it"),
@@ -319,7 +319,7 @@ SCHEDULER = (
         f"{_GRAMMARS}.StructuredOutputManager._get_backend",
         "has one grammar backend per name that the front end chose, so nothing needs replacing",
         ("self", "backend_name"),
-        since=V0_35,
+        since=V0_36,
     ),
     ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager._get_constraint_bounds",

@@ -1,13 +1,13 @@
 """vLLM symbols that the daemon relies on: the HTTP server."""
 
 from elastic_daemon.vllm_compat.versions import V0_32
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, since_0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _SERVE = "vllm.entrypoints"
 _RESPONSES = f"{_SERVE}.openai.responses.serving.OpenAIServingResponses"
 
 SERVER = (
-    *since_0_35(
+    *since_0_36(
         ReliedOn(f"{_SERVE}.launchers.cli_args.make_arg_parser", "vLLM's own flags", ("parser",)),
         symbol=f"{_SERVE}.common.cli_args.make_arg_parser",
     ),
@@ -35,7 +35,7 @@ SERVER = (
     ReliedOn("vllm.v1.engine.core_client.MPClient.get_kv_event_sources", "overridden: labels by rank", ("self",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.offline_docs.attach_router", "the page /docs without internet", ("app",)),
     ReliedOn(f"{_SERVE}.scale_out.render.api_router.router", "the render routes"),
-    *since_0_35(
+    *since_0_36(
         ReliedOn(f"{_SERVE}.launchers.cli_args.validate_parsed_serve_args", "vLLM's own flag validation", ("args",)),
         symbol=f"{_SERVE}.common.cli_args.validate_parsed_serve_args",
     ),

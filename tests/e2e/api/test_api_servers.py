@@ -67,6 +67,7 @@ def is_truncated(lines):
         return True
 
 
+@pytest.mark.newer_vllm
 def test_rank_kill_is_invisible_to_clients_of_all_servers(cluster: Cluster) -> None:
     assert len(servers(cluster)) == SERVERS
     tokens = metric_total(cluster.url, GENERATED)

@@ -54,6 +54,7 @@ def read_text(connection):
     return json.load(response)["choices"][0]["text"]
 
 
+@pytest.mark.newer_vllm
 def test_requests_wait_for_the_next_front_end(cluster, send):
     expected = read_text(send())
     with cluster.without_front_end():

@@ -13,7 +13,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_daemon.api.paths import CONTROL_PATHS, CONTROL_TEMPLATES
-from elastic_daemon.vllm_compat.versions import SUPPORTED_VERSIONS
+from elastic_daemon.vllm_compat.versions import VERSION_BY_DEVICE
 from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, run_streams
 from tests.support.documents import ROOT
 from tests.support.messages import numbers_in
@@ -88,7 +88,7 @@ def test_batch_of_conversations_is_served(cluster: Cluster, client: openai.OpenA
 
 
 def test_version_and_ping_routes_match_vllm(cluster: Cluster) -> None:
-    assert httpx.get(f"{cluster.url}/version").json()["version"].startswith(SUPPORTED_VERSIONS["cpu"])
+    assert httpx.get(f"{cluster.url}/version").json()["version"].startswith(VERSION_BY_DEVICE["cpu"])
     assert httpx.post(f"{cluster.url}/ping").status_code == httpx.get(f"{cluster.url}/ping").status_code == 200
 
 

@@ -46,6 +46,7 @@ def assert_nothing_is_lost(gateway, expected, fault, reason):
 
 
 @pytest.mark.ci
+@pytest.mark.newer_vllm
 def test_the_front_end_of_the_only_daemon_is_killed(daemon, expected, tmp_path):
     pids = daemon.reset().find_processes("front end")
     with Gateway(tmp_path, daemon.url, "--workers", "2") as gateway:

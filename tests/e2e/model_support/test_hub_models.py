@@ -61,6 +61,7 @@ def kill_and_wait_for_restart(cluster, rank):
 
 
 @pytest.mark.ci
+@pytest.mark.newer_vllm
 def test_model_is_downloaded_once_and_recovery_needs_no_hub(tmp_path, mirror):
     mirror.pause_s = 0.25
     umask = os.umask(0o002)  # as for a cache that a team shares

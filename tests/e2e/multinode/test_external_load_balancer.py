@@ -91,6 +91,7 @@ def test_external_lb_with_one_server_per_rank(tmp_path: Path, socket_dir: Path) 
     assert "clients_admitted" in log.read_text()
 
 
+@pytest.mark.newer_vllm
 def test_external_lb_with_one_port_per_rank_and_a_probe_port(socket_dir: Path) -> None:
     port = find_free_ports(3)
     line = ("--data-parallel-size", "2", "--data-parallel-size-local", "2", "--data-parallel-multi-port-external-lb")

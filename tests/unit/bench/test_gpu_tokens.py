@@ -3,7 +3,6 @@
 import pytest
 
 from bench.gpu_drill.resume import compare_resumed, is_resumable
-from bench.gpu_drill.session import V2_RUNNER_ENV
 from bench.gpu_drill.token_diff import TokenDiffCounts, find_token_change
 from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.cli.drill.sampling import GREEDY, PENALISED, Sampling, constrained_sampling, seeded_sampling
@@ -67,23 +66,16 @@ def test_resumed_stream_reports_its_first_changed_token() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sampling", "device", "runner", "expected"),
+    ("sampling", "device", "expected"),
     [
-        (GREEDY, "cpu", "0", True),
-        (seeded_sampling(1), "cuda", None, True),
-        (seeded_sampling(1), "cuda", "1", True),
-        (seeded_sampling(1), "cuda", "0", False),  # V1's noise depends on the number of sampled tokens
-        (seeded_sampling(1), "cpu", None, False),  # CPU has only V1
-        (PENALISED, "cuda", None, False),
-        (constrained_sampling(2), "cuda", None, False),
+        (GREEDY, "cpu", True),
+        (seeded_sampling(1), "cuda", True),
+        (seeded_sampling(1), "cpu", False),  # V1's noise depends on the number of sampled tokens
+        (PENALISED, "cuda", False),
+        (constrained_sampling(2), "cuda", False),
     ],
 )
-def test_is_resumable(
-    sampling: Sampling, device: str, runner: str | None, expected: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
-    if runner is not None:
-        monkeypatch.setenv(V2_RUNNER_ENV, runner)
+def test_is_resumable(sampling: Sampling, device: str, expected: bool) -> None:
     assert is_resumable(sampling, device) is expected
 
 

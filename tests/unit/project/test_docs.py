@@ -1,5 +1,7 @@
 """The manual names only things that exist, and covers every route, metric, event, setting and flag."""
 
+from __future__ import annotations
+
 import argparse
 import re
 from collections.abc import Iterator

@@ -11,7 +11,7 @@ from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches import CATALOG, registry
 from elastic_daemon.patches.catalog import _PATCHES, Patch
-from elastic_daemon.vllm_compat.versions import SUPPORTED_VERSIONS
+from elastic_daemon.vllm_compat.versions import VERSION_BY_DEVICE
 from tests.support.documents import DOCS, spans
 
 TESTS = Path(__file__).parents[2]
@@ -19,7 +19,7 @@ TESTS = Path(__file__).parents[2]
 
 @pytest.fixture
 def library(monkeypatch):
-    """A library to patch, an empty catalog, and vLLM 0.35."""
+    """A library to patch, an empty catalog, and vLLM 0.36."""
 
     class Engine:
         def step(self):
@@ -29,7 +29,7 @@ def library(monkeypatch):
 
     library = SimpleNamespace(Engine=Engine)
     monkeypatch.setitem(sys.modules, "library", library)
-    monkeypatch.setitem(sys.modules, "vllm", SimpleNamespace(__version__="0.35.0+cpu"))
+    monkeypatch.setitem(sys.modules, "vllm", SimpleNamespace(__version__="0.36.0+cpu"))
     for table in ("CATALOG", "_installed", "_claimed"):
         monkeypatch.setattr(registry, table, {})
     return library
@@ -77,7 +77,7 @@ def test_another_order_is_rejected(library):
 
 @pytest.mark.parametrize(
     ("versions", "needed"),
-    [({"until": "0.32"}, False), ({"until": "0.35"}, True), ({"since": "0.35"}, True), ({"since": "0.36"}, False)],
+    [({"until": "0.32"}, False), ({"until": "0.36"}, True), ({"since": "0.36"}, True), ({"since": "0.37"}, False)],
 )
 def test_a_patch_is_skipped_outside_its_versions(library, versions, needed):
     declare("p", **versions)
@@ -144,8 +144,8 @@ def test_ids_are_unique():
 def test_each_entry_is_complete(patch):
     assert patch.reason and (patch.remove_when or patch.until)
     assert all((TESTS / file).is_file() for file in (patch.test, patch.gpu_test or patch.test))
-    assert patch.device in (None, *SUPPORTED_VERSIONS)
-    assert any(map(patch.covers, SUPPORTED_VERSIONS["cuda"]))
+    assert patch.device in (None, *VERSION_BY_DEVICE)
+    assert any(map(patch.covers, VERSION_BY_DEVICE.values()))
     assert all(target.count(":") == 1 for target in patch.targets)
     assert all(set(CATALOG[other].targets) & set(patch.targets) for other in patch.after)
 

@@ -4,6 +4,8 @@ data/released/ has these names, and state files as each version wrote them. The 
 removed goes into `REMOVED`, and needs an upgrade step in CHANGELOG.md.
 """
 
+from __future__ import annotations
+
 import argparse
 import ast
 import json

@@ -56,3 +56,10 @@ def test_evidence_exists(row):
             import_bench(bench["module"]).make_parser().parse_args(arguments)
         else:
             assert import_bench(bench["module"]).main, item
+
+
+@pytest.mark.parametrize("row", load_rows()["features"], ids=lambda row: row.title)
+def test_each_feature_runs_end_to_end_with_the_vllm_of_gpus(row):
+    """CPU ranks have an older vLLM and another model runner, which would hide what only users see."""
+    files = [ROOT / name for name in row.evidence if name.startswith(("tests/e2e/", "tests/chaos/"))]
+    assert not files or any("mark.newer_vllm" in file.read_text() for file in files)

@@ -1,5 +1,7 @@
 """Tests each action of `elastic-watchdog simulate`, and its errors."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import re

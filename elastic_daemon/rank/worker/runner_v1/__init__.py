@@ -1,1 +1,1 @@
-"""Support for vLLM's model runner V1, which vLLM 0.34 removed. Only the CPU worker may import this at module level."""
+"""Model runner V1, which CPU ranks use with vLLM 0.32. Only the CPU worker may import this at module level."""

@@ -14,20 +14,11 @@ def advance_generator(generator: torch.Generator, num_tokens: int, vocab_size: i
     """Advance a new generator past `num_tokens` draws. `fp64_noise` is the model's `use_fp64_gumbel`."""
     if not num_tokens:
         return
-    if generator.device.type != "cpu":
-        # The generator is counter-based, so every draw advances the offset by the same amount.
-        _sample_noise(generator, vocab_size, fp64_noise)
-        generator.set_offset(num_tokens * generator.get_offset())
-    elif fp64_noise:
+    if fp64_noise:
         for _ in range(num_tokens):
-            _sample_noise(generator, vocab_size, fp64_noise)
+            torch.empty(vocab_size, dtype=torch.float64).exponential_(generator=generator)
     else:
         torch.randint(0, 2**31, (num_tokens,), generator=generator)
-
-
-def _sample_noise(generator: torch.Generator, vocab_size: int, fp64_noise: bool) -> None:
-    dtype = torch.float64 if fp64_noise else torch.float32
-    torch.empty(vocab_size, dtype=dtype, device=generator.device).exponential_(generator=generator)
 
 
 @contextlib.contextmanager

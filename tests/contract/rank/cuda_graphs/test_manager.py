@@ -25,9 +25,10 @@ from elastic_daemon.rank.cuda_graphs.manager import ElasticCudaGraphManager
 from elastic_daemon.rank.cuda_graphs.schedule import CAPTURE_BACKOFF_FACTOR, STEPS_BEFORE_CAPTURE
 from elastic_daemon.rank.distributed.host_group import find_peer_lost
 from elastic_daemon.rank.distributed.tp_groups import TPConnections, TPShard
-from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import needs
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm, needs(V0_36)]
 
 FULL, PIECEWISE, NONE = CUDAGraphMode.FULL, CUDAGraphMode.PIECEWISE, CUDAGraphMode.NONE
 FIRST_CAPTURE = STEPS_BEFORE_CAPTURE + 2  # the step of an epoch that is captured first, if all have the same size
@@ -49,7 +50,7 @@ CONFIG = SimpleNamespace(
 )
 """A model with graphs for steps of eight tokens."""
 
-DECODE_KWARGS: dict[str, Any] = {"decode_query_len": 1} if VLLM.has_runner_v1 else {"decode_query_lens": {1: 8}}
+DECODE_KWARGS: dict[str, Any] = {"decode_query_lens": {1: 8}}
 
 DECODE = BatchExecutionDescriptor(FULL, 8, 8, uniform_token_count=1)
 MIXED = BatchExecutionDescriptor(PIECEWISE, 8, None)
@@ -169,7 +170,7 @@ def test_install_replaces_vllms_manager(undo_patches) -> None:
 def test_startup_captures_a_trial_and_keeps_no_full_graph(graphs: ElasticCudaGraphManager) -> None:
     assert graphs.can_capture
     ran = graphs.ran  # type: ignore[attr-defined]
-    assert [call for call in ran if call[0] == FULL][-2:] == [(FULL, NONE), (FULL, VLLM.full_graph_capture_mode)]
+    assert [call for call in ran if call[0] == FULL][-2:] == [(FULL, NONE), (FULL, FULL)]
     assert ((PIECEWISE, PIECEWISE) in ran) != graphs.all_graphs_per_epoch, (
         "only piecewise graphs that outlive their group are captured at startup"
     )

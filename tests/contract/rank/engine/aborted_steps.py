@@ -48,7 +48,7 @@ def make_engine(scratch: str, *flags: str) -> Any:
         core.scheduler._needs_block_sanitizing = True
         runner = get_driver_worker(core.model_executor).model_runner
         layers = config.compilation_config.static_forward_context.values()
-        runner.set_kv_block_zeroer(KVBlockSanitizer(layers, core.scheduler.kv_cache_config.num_blocks))
+        runner.kv_block_zeroer = KVBlockSanitizer(layers, core.scheduler.kv_cache_config.num_blocks)
     return engine
 
 

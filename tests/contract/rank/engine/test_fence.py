@@ -184,7 +184,7 @@ def test_checks_continue_while_the_engine_polls_without_stepping(core, monkeypat
 
 
 def test_leave_epoch_drops_all_pending_steps(core: Any) -> None:
-    """vLLM 0.35 schedules nothing while a step waits to be sampled, which an aborted one would do forever."""
+    """vLLM 0.36 schedules nothing while a step waits to be sampled, which an aborted one would do forever."""
     core._page = SimpleNamespace(set_phase=lambda phase: None)
     core._expert_tasks = SimpleNamespace(cancel=lambda: None)
     core.worker = SimpleNamespace(leave_group=lambda keep_requests: None)

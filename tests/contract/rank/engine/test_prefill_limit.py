@@ -114,7 +114,7 @@ def test_gpu_without_the_pool_has_no_limit(config, monkeypatch):
 def test_own_request_with_recurrent_layers_is_recomputed_in_whole_blocks(config, monkeypatch):
     """It cannot keep its state through an abort."""
     layers = attention(BLOCK)
-    monkeypatch.setattr(config.cache_config, "mamba_cache_mode", "align", raising=False)  # implied since vLLM 0.35
+    monkeypatch.setattr(config.cache_config, "mamba_cache_mode", "align", raising=False)  # implied since vLLM 0.36
     rank = Rank(config, monkeypatch, ElasticAsyncScheduler, [layers, recurrent(BLOCK, page_bytes(layers))])
     rank.add("own", LONG)
     rank.scheduler.schedule()

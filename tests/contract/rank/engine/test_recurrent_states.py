@@ -18,7 +18,7 @@ from vllm.v1.worker import utils
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.rank.worker.base import ElasticWorker
 from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, restore_output_tokens
-from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.rank.engine.moving_blocks import World, continue_tokens
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sliding
 from tests.contract.rank.installed import has
@@ -98,7 +98,7 @@ class RecurrentWorld(World):
             return (step.mamba_prefill_checkpoints or {}).get(1, {})
         from vllm.model_executor.layers.mamba.checkpoint import compute_mamba_prefill_checkpoints
 
-        result, last = {}, (self.unit, 0) if has(V0_35) else (False, self.unit)
+        result, last = {}, (self.unit, 0) if has(V0_36) else (False, self.unit)
         for name, part in parts.items():
             lengths = [part.end], [part.end - part.start]
             (offset,), (index,) = compute_mamba_prefill_checkpoints(*lengths, self.unit, self.block, 1, *last)

@@ -173,7 +173,7 @@ def test_long_reasoning_is_scanned_in_the_background(config: VllmConfig, ended: 
     output = bench.tokens("ab" * 4000 + ("~123;4" if ended else ""))
     resumed = bench.admit(GRAMMAR, output)
     assert all(thread is not threading.main_thread() for thread, _ in calls)
-    if VLLM.has_runner_v1:  # vLLM 0.35 calls such parsers for each token, even if it gets a chunk
+    if VLLM.has_runner_v1:  # vLLM 0.36 calls such parsers for each token, even if it gets a chunk
         assert sum(read for _, read in calls) < 200 * len(output)
     bench.step()
     assert list(resumed.output_token_ids) == output

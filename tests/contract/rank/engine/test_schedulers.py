@@ -36,7 +36,7 @@ from elastic_daemon.vllm_compat.requests.resume_request import (
     make_resume_params,
     restore_output_tokens,
 )
-from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 from tests.contract.rank.engine.pool_world import make_pool_worker, pool_transfer_config
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
@@ -181,7 +181,7 @@ def test_own_streams_go_first_then_short_migrated_ones():
     assert [req.request_id for req in scheduler.waiting] == [short, long]
 
 
-@needs(V0_35)
+@needs(V0_36)
 def test_cached_prefix_does_not_overtake_a_migrated_stream():
     window = {"cache_aware_admission_window": 8, "cache_aware_admission_threshold": 0.0}
     args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, **window)
@@ -465,7 +465,7 @@ def test_block_of_an_aborted_step_is_cached_again_once_full(config: VllmConfig) 
 
 def test_rollback_does_not_count_as_preemption(config: VllmConfig) -> None:
     scheduler = make_scheduler(ElasticScheduler, config)
-    scheduler.log_stats = scheduler.collect_stats = True  # the names in vLLM 0.32 and 0.35
+    scheduler.log_stats = scheduler.collect_stats = True  # the names in vLLM 0.32 and 0.36
     scheduler.add_request(kept := request("kept"))
     scheduler.schedule()
     before = [event.type for event in kept.events]
@@ -473,7 +473,7 @@ def test_rollback_does_not_count_as_preemption(config: VllmConfig) -> None:
     assert (
         [event.type for event in kept.events] == before == [EngineCoreEventType.QUEUED, EngineCoreEventType.SCHEDULED]
     )
-    assert not getattr(scheduler, "_num_preempted_reqs", 0)  # vLLM 0.35's counter
+    assert not getattr(scheduler, "_num_preempted_reqs", 0)  # vLLM 0.36's counter
 
 
 @pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])

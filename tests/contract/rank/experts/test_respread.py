@@ -191,7 +191,7 @@ def test_peer_death_leaves_each_layer_consistent(group: list[RankProcess], after
         assert not state(rank)["rebalance_paused"]
 
 
-@pytest.mark.skipif(not VLLM.has_runner_v1, reason="the DP sync of vLLM 0.35 needs point-to-point sends")
+@pytest.mark.skipif(not VLLM.has_runner_v1, reason="the DP sync of vLLM 0.36 needs point-to-point sends")
 def test_dp_sync_matches_vllm_without_a_plan(ranks: Ranks) -> None:
     group = ranks.spawn(2, ServingRank)
     build(group, "sync")

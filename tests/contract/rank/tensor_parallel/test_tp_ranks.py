@@ -12,14 +12,12 @@ from vllm.config import CUDAGraphMode
 
 from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.tensor_parallel import (
     TESTED_ARCHS,
     TESTED_MULTIMODAL_ARCHS,
     TESTED_TRANSFORMERS_ARCHS,
     check_tp_config,
 )
-from elastic_daemon.vllm_compat.versions import V0_35
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.multimodal_prompts import READERS
 from tests.contract.rank.same_outputs import assert_same
@@ -120,15 +118,13 @@ def test_sharded_shared_expert_is_refused(tmp_path):
         ("DeepseekV4", 1, ("speculative", "pieces"), None),
         ("DeepseekV4", 2, (), "DeepseekV4ForCausalLM"),
         ("Jamba", 1, (), "JambaForCausalLM"),
-        ("Qwen3Moe", 2, ("older",), V0_35),
         ("Qwen3Moe", 1, ("lora",), "--enable-lora"),
         ("Qwen3Moe", 1, ("kv_transfer",), "KV cache"),
         ("Qwen3Moe", 2, ("speculative",), "--speculative-config"),
         ("Qwen3Moe", 2, ("pieces",), "piecewise"),
     ],
 )
-def test_untested_gpu_configurations_require_experimental(monkeypatch, name, ranks, features, refused):
-    monkeypatch.setattr(VLLM, "scaled_down_models_tested", "older" not in features)
+def test_untested_gpu_configurations_require_experimental(name, ranks, features, refused):
     graphs = CUDAGraphMode.FULL_AND_PIECEWISE if "pieces" in features else CUDAGraphMode.FULL_DECODE_ONLY
     config = SimpleNamespace(
         **{f"{feature}_config": feature in features or None for feature in ("lora", "kv_transfer", "speculative")},

@@ -8,10 +8,11 @@ import pytest
 import torch
 from vllm.sampling_params import SamplingParams
 from vllm.v1.sample.ops.topk_topp_sampler import TopKTopPSampler
+from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 from vllm.v1.worker.gpu_input_batch import InputBatch
 
 from elastic_daemon.rank.worker.runner_v1 import seeds
-from elastic_daemon.rank.worker.runner_v1.base import ElasticRunnerV1
+from elastic_daemon.rank.worker.runner_v1.cpu import ElasticCPUModelRunner
 from elastic_daemon.rank.worker.runner_v1.replacements import ResumableRequestState
 from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params
 
@@ -37,7 +38,7 @@ def test_advance_generator_matches_the_sampler(tokens: int, fp64_noise: bool) ->
 
 
 def test_cpu_generators_cannot_be_rewound() -> None:
-    """vLLM rewinds them after each prefill chunk, which `ElasticRunnerV1.sample_tokens` avoids."""
+    """vLLM rewinds them after each prefill chunk, which `ElasticCPUModelRunner.sample_tokens` avoids."""
     with pytest.raises(RuntimeError):
         generator().set_offset(generator().get_offset() - 4)
 
@@ -50,7 +51,7 @@ def test_sampler_shares_the_generators_of_the_batch() -> None:
     assert batch.sampling_metadata.generators is batch.generators
 
 
-class Stock:
+class Stock(CPUModelRunner):
     """The relevant parts of vLLM's runner."""
 
     def _update_states(self, scheduled: Any) -> str:
@@ -69,7 +70,7 @@ class Stock:
         return sorted(self.input_batch.generators)  # type: ignore[attr-defined]
 
 
-class Runner(ElasticRunnerV1, Stock):
+class Runner(ElasticCPUModelRunner, Stock):
     def __init__(self) -> None:
         self.requests, self.execute_model_state = {}, None
         self.vllm_config = SimpleNamespace(lora_config=None)

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 import structlog
+from vllm.compilation.breakable_cudagraph import is_breakable_cudagraph_enabled
 from vllm.config import CompilationMode, CUDAGraphMode
 
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.config.cuda_graphs import (
     MOE_OPS,
@@ -18,8 +18,10 @@ from elastic_daemon.vllm_compat.config.cuda_graphs import (
     split_graphs_at_moe,
 )
 from elastic_daemon.vllm_compat.imports.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import needs
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm, needs(V0_36)]
 
 
 def fake_config(tp_size: int, compilation: Any, adapters: Any = None) -> Any:
@@ -49,7 +51,7 @@ def test_piecewise_graphs_are_always_enabled(given: str | None, expected: str | 
     compilation = parse_vllm_flags(arguments).compilation_config
     with structlog.testing.capture_logs() as logs:
         ensure_piecewise_graphs(compilation)
-    assert VLLM.get_user_cudagraph_mode(compilation) == (expected and CUDAGraphMode[expected])
+    assert getattr(compilation.cudagraph_mode, "name", None) == expected
     assert [line["event"] for line in logs] == ["flag_replaced"] * warns
 
 
@@ -82,10 +84,7 @@ def test_breakable_graphs_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("single_node", [False, True])
-def test_worker_nodes_keep_full_graphs_and_get_piecewise_graphs_without_collectives(
-    monkeypatch: pytest.MonkeyPatch, single_node: bool
-) -> None:
-    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
+def test_worker_nodes_keep_full_graphs_and_get_piecewise_graphs_without_collectives(single_node: bool) -> None:
     compilation = parse_vllm_flags(["--compilation-config.cudagraph_mode=FULL_AND_PIECEWISE"]).compilation_config
     compilation.splitting_ops = ["vllm::unified_attention_with_output"]
     config = fake_config(1, compilation)
@@ -106,10 +105,7 @@ def test_worker_nodes_keep_full_graphs_and_get_piecewise_graphs_without_collecti
     ],
 )
 @pytest.mark.parametrize("single_node", [False, True])
-def test_tp_ranks_use_full_decode_graphs(
-    monkeypatch: pytest.MonkeyPatch, given: str | None, expected: str, warns: bool, single_node: bool
-) -> None:
-    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
+def test_tp_ranks_use_full_decode_graphs(given: str | None, expected: str, warns: bool, single_node: bool) -> None:
     arguments = [] if given is None else [f"--compilation-config.cudagraph_mode={given}"]
     compilation = parse_vllm_flags(arguments).compilation_config
     with structlog.testing.capture_logs() as logs:
@@ -120,14 +116,10 @@ def test_tp_ranks_use_full_decode_graphs(
     assert [line["event"] for line in logs] == ["flag_replaced"] * warns
 
 
-@pytest.mark.parametrize(("runner_v1", "adapters"), [(True, None), (False, "some")])
-def test_tp_ranks_run_eagerly_without_full_graphs(
-    monkeypatch: pytest.MonkeyPatch, runner_v1: bool, adapters: str | None
-) -> None:
-    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: runner_v1)
+def test_tp_ranks_with_adapters_run_eagerly() -> None:
     compilation = parse_vllm_flags([]).compilation_config
     configure_tp_graphs(compilation)
-    config = fake_config(2, compilation, adapters)
+    config = fake_config(2, compilation, adapters="some")
     with structlog.testing.capture_logs() as logs:
         configure_cuda_graphs(config)
     assert (compilation.cudagraph_mode, config.model_config.enforce_eager) == (CUDAGraphMode.NONE, True)
@@ -137,12 +129,11 @@ def test_tp_ranks_run_eagerly_without_full_graphs(
 
 @pytest.mark.parametrize("given", ["PIECEWISE", "FULL_AND_PIECEWISE"])
 def test_tp_ranks_use_piecewise_graphs_on_request(monkeypatch: pytest.MonkeyPatch, given: str) -> None:
-    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
     monkeypatch.setenv(BREAKABLE_CUDAGRAPH_ENV, "0")
     compilation = parse_vllm_flags([f"--compilation-config.cudagraph_mode={given}"]).compilation_config
     config = fake_config(2, compilation)
     configure_tp_graphs(compilation)
     configure_cuda_graphs(config)
     assert compilation.cudagraph_mode.name == "FULL_AND_PIECEWISE"
-    assert VLLM.uses_breakable_cudagraphs(compilation)
+    assert is_breakable_cudagraph_enabled(compilation)
     assert piecewise_graphs_have_collectives(config)

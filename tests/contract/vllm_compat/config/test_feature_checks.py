@@ -1,5 +1,6 @@
 """Models and nested options that the daemon refuses or overrides."""
 
+import contextlib
 import json
 import shutil
 from types import SimpleNamespace
@@ -17,8 +18,9 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import OPTIONS_SINCE_0_36, VLLM
 from elastic_daemon.vllm_compat.config import feature_checks
 from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.feature_checks import check_library_versions
 from elastic_daemon.vllm_compat.config.rank import get_required_config
-from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.models.families import with_tokenizer
 from tests.contract.rank.installed import needs
 
@@ -129,7 +131,7 @@ def test_hybrid_kv_cache_is_kept_for_convolutions(options, hits, at_risk):
 
 
 def test_draft_redundant_experts_option_is_cleared(monkeypatch):
-    """vLLM 0.35 would demand --enable-eplb for it, even if that flag is given."""
+    """vLLM 0.36 would demand --enable-eplb for it, even if that flag is given."""
     monkeypatch.setattr(type(VLLM), "missing_options", OPTIONS_SINCE_0_36)
     eplb_config = SimpleNamespace(**vars(EPLBConfig()) | {"draft_num_redundant_experts": 0})
     with structlog.testing.capture_logs() as logs:
@@ -151,7 +153,7 @@ def test_watermark_keys_are_compared_without_being_revealed():
     assert len(value) <= 4, "a longer digest could reveal the key"
 
 
-@needs(V0_35)
+@needs(V0_36)
 def test_watermark_key_file_is_compared_by_content(tmp_path):
     def required(**watermark):
         return get_required_config(configured("--watermark-config", json.dumps(watermark)))
@@ -169,3 +171,21 @@ def test_model_with_shared_kv_layers_replays_its_whole_context(tmp_path, kv_sour
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"kv_source_layer_ids": kv_sources}))
     assert configured(model=model, ranks=1).cache_config.swa_bounded_replay is (not kv_sources)
+
+
+@pytest.mark.parametrize(
+    ("torch_version", "nccl", "ranks_per_gpu", "encoder_graphs", "refusal"),
+    [
+        ("2.11.0+cu130", "2.28.9", 1, False, None),
+        ("2.11.0+cu130", "2.28.9", 2, False, "--ranks-per-gpu needs NCCL"),
+        ("2.11.0+cu130", "2.30.7", 2, False, None),
+        ("2.11.0+cu130", "2.30.7", 1, True, "cudagraph_mm_encoder needs torch"),
+        ("2.14.0", "2.30.7", 2, True, None),
+    ],
+)
+def test_features_that_need_newer_libraries(monkeypatch, torch_version, nccl, ranks_per_gpu, encoder_graphs, refusal):
+    monkeypatch.setattr("torch.__version__", torch_version)
+    monkeypatch.setattr("elastic_daemon.vllm_compat.versions.get_nccl_version", lambda: nccl)
+    config = SimpleNamespace(compilation_config=SimpleNamespace(cudagraph_mm_encoder=encoder_graphs))
+    with pytest.raises(ConfigError, match=refusal) if refusal else contextlib.nullcontext():
+        check_library_versions(config, ranks_per_gpu)

@@ -63,12 +63,13 @@ def config_with(*flags):
 
 def test_runner_v1_receives_images_whose_tokens_are_computed():
     """After a regroup, the runner must encode them again if the request is preempted."""
-    config, image = config_with(), MultiModalKwargsItem.dummy()
+    config_with()
+    image = MultiModalKwargsItem.dummy()
     feature = MultiModalFeatureSpec(image, "image", "name", PlaceholderRange(offset=0, length=2))
     request = Request("r", [1, 1, 2, 3], SamplingParams(), None, mm_features=[feature])
     request.num_computed_tokens = 3
     (sent,) = NewRequestData.from_request(request, ([1],), request.prompt_token_ids).mm_features
-    assert sent.data is (image if VLLM.uses_runner_v1(config) else None)
+    assert sent.data is (image if VLLM.has_runner_v1 else None)
 
 
 @needs(V0_36)
@@ -97,7 +98,7 @@ def test_additional_config_keeps_kda_flags():
     assert (additional.get("kda_prefill_backend"), additional.get("kda_decode_backend")) == ("triton", "native")
 
 
-@pytest.mark.skipif(VLLM.has_runner_v1, reason="came with vLLM 0.35")
+@pytest.mark.skipif(VLLM.has_runner_v1, reason="came with vLLM 0.36")
 def test_monokernel_is_disabled():
     config = replace(config_with("--kernel-config", '{"monokernel": true}'))
     assert "decode_backend" not in config.additional_config

@@ -1,7 +1,6 @@
 """Startup checks of speculative decoding."""
 
 import contextlib
-import os
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,19 +9,12 @@ import structlog
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.config.speculative import (
     SUPPORTED_METHODS,
-    V2_RUNNER_ENV,
-    adjust_speculative_args,
     check_speculative_config,
 )
 
 pytestmark = pytest.mark.contract
-
-FLAGS = ("--speculative-config", '{"method": "ngram", "num_speculative_tokens": 2}')
-
-needs_runner_v1 = pytest.mark.skipif(not VLLM.has_runner_v1, reason="this vLLM has no model runner V1")
 
 
 def configured(adapters: object = None, **fields: Any) -> Any:
@@ -62,18 +54,9 @@ def test_unsupported_settings_are_refused(fields: dict[str, Any], pattern: str) 
         check_speculative_config(configured(**fields), 1)
 
 
-@pytest.mark.parametrize(
-    ("device", "runner_v1", "method", "pattern"),
-    [
-        ("cpu", True, "mtp", "on CPU"),
-        ("cuda", True, "ngram", "'ngram'.*0.35"),
-        ("cuda", True, "mtp", None),
-        ("cuda", False, "ngram", None),
-    ],
-)
-def test_recurrent_layers_must_roll_back_draft_tokens(monkeypatch, device, runner_v1, method, pattern):
-    monkeypatch.setattr(VLLM, "has_runner_v1", runner_v1)
-    config = configured(method=method)
+@pytest.mark.parametrize(("device", "pattern"), [("cpu", "on CPU"), ("cuda", None)])
+def test_recurrent_layers_must_roll_back_draft_tokens(device, pattern):
+    config = configured(method="ngram")
     config.model_config.is_hybrid, config.device_config.device_type = True, device
     with pytest.raises(ConfigError, match=pattern) if pattern else contextlib.nullcontext():
         check_speculative_config(config, 2)
@@ -94,32 +77,3 @@ def test_draft_enable_eplb_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     with structlog.testing.capture_logs() as logs:
         check_speculative_config(configured(draft_enable_eplb=False), 2)
     assert [line["event"] for line in logs] == ["flag_without_effect"]
-
-
-def test_async_scheduling_is_kept_without_runner_v1(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(VLLM, "has_runner_v1", False)
-    monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
-    args = parse_vllm_flags([*FLAGS, "--async-scheduling"])
-    adjust_speculative_args(args, "cuda")
-    assert args.async_scheduling
-    assert V2_RUNNER_ENV not in os.environ
-
-
-@needs_runner_v1
-@pytest.mark.parametrize("flag", [None, "--async-scheduling", "--no-async-scheduling"])
-def test_runner_v1_disables_async_scheduling_on_gpus(monkeypatch: pytest.MonkeyPatch, flag: str | None) -> None:
-    monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
-    args = parse_vllm_flags([*FLAGS, *([flag] if flag else [])])
-    with structlog.testing.capture_logs() as logs:
-        adjust_speculative_args(args, "cuda")
-    assert args.async_scheduling is False
-    assert os.environ[V2_RUNNER_ENV] == "0"
-    assert [line["event"] for line in logs] == ["flag_replaced"] * (flag == "--async-scheduling")
-
-
-@needs_runner_v1
-def test_runner_v2_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(V2_RUNNER_ENV, "1")
-    with pytest.raises(ConfigError, match=f"{V2_RUNNER_ENV}=1"):
-        adjust_speculative_args(parse_vllm_flags(FLAGS), "cuda")
-    adjust_speculative_args(parse_vllm_flags([]), "cuda")

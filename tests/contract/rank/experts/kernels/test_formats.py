@@ -15,7 +15,6 @@ from bench.gpu.formats import quantize
 from bench.gpu.formats.benchmark import compare_outputs
 from bench.gpu.formats.checkpoints import FORMATS, SHAPE
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import _untested_quantization
 from tests.support import fork_server
 
@@ -87,13 +86,9 @@ def test_formats_untested_on_gpu_are_named(weights: Any, untested: str) -> None:
     assert _untested_quantization(weights, "cuda") == untested
 
 
-@pytest.mark.parametrize("tested", [True, False])
-def test_scaled_down_model_format_depends_on_vllm_version(monkeypatch, tested):
-    monkeypatch.setattr(VLLM, "scaled_down_models_tested", tested)
-    assert _untested_quantization(fake_config("deepseek_v4_fp8"), "cuda") == ("" if tested else "deepseek_v4_fp8")
-    assert [
-        _untested_quantization(fake_config(method), "cuda") for method in ("fp8", "compressed-tensors", "mxfp4")
-    ] == [""] * 3
+@pytest.mark.parametrize("method", ["compressed-tensors", "deepseek_v4_fp8", "fp8", "mxfp4"])
+def test_tested_formats_are_accepted(method):
+    assert _untested_quantization(fake_config(method), "cuda") == ""
 
 
 def test_nan_logprob_counts_as_mismatch():
