@@ -16,7 +16,7 @@ version=${2:-0.36.0}
 python=$PWD/.venv/bin/python
 installed=$("$python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 # These are missing from .venv, or at other versions there.
-mapfile -t needed < <(grep -hE '^(triton|xgrammar|compressed-tensors|transformers|meteorjson)==' requirements/cuda*.txt)
+mapfile -t needed < <(grep -hE '^(triton|xgrammar|compressed-tensors|transformers|meteorjson|cuda-bindings|cuda-pathfinder)==' requirements/cuda*.txt)
 
 "$python" -m pip download --quiet --no-deps --dest "$directory/wheel" \
   --platform manylinux_2_28_x86_64 --only-binary=:all: "vllm==$version"

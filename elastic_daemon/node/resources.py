@@ -25,6 +25,11 @@ RESERVE_FRACTION = 0.1
 """The fraction of memory and of a file system that stays free. Copies of weights are optional and must not exhaust a
 node, yet all experts are copied when most of them have a single replica."""
 
+COMPILER_BYTES = 5 << 30
+"""Per job. nvcc 13.0 took up to 4.5 GiB on a sample of FlashInfer's MoE kernels for Hopper."""
+COMPILER_FRACTION = 0.25
+"""The share of memory for all jobs. The ranks are running meanwhile."""
+
 
 class _CgroupFiles(NamedTuple):
     """The file names of one cgroup version. `cached` matches the page cache counters in `memory.stat`."""
@@ -61,6 +66,12 @@ def memory_capacities() -> list[Capacity]:
     """Return the capacity of the machine, followed by those of the cgroups."""
     memory = psutil.virtual_memory()
     return [exclude_cpuless_nodes(Capacity(memory.available, memory.total)), *cgroup_capacities()]
+
+
+def max_compiler_jobs() -> int:
+    """Return how many kernels may compile at once. ninja would start one job per CPU, whatever the memory limit."""
+    limit = min(capacity.total for capacity in memory_capacities())
+    return max(1, min(int(limit * COMPILER_FRACTION) // COMPILER_BYTES, len(os.sched_getaffinity(0))))
 
 
 def exclude_cpuless_nodes(machine: Capacity, nodes_dir: Path = NUMA_NODES_DIR) -> Capacity:

@@ -2,18 +2,19 @@
 
 import ast
 import importlib
+import sys
 from pathlib import Path
 
 import pytest
 
-from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import needs
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm, needs(V0_36)]
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ("__main__", "sitecustomize")
-GPU_RUNNER = ("worker.runner_v2", "worker.speculators", "cuda_graphs.manager")
-OTHER_VERSION = GPU_RUNNER if VLLM.has_runner_v1 else ("runner_v1.replacements",)
+CPU_ONLY = ("runner_v1.replacements",)  # the drill in scripts/test_oldest_python.sh imports it
 
 
 def inner_annotations(tree):
@@ -28,11 +29,13 @@ def inner_annotations(tree):
 
 
 @pytest.mark.parametrize("package", ["elastic_daemon", "watchdog", "bench", "training"])
-def test_package_imports(package):
+def test_package_imports(package, monkeypatch):
+    if sys.modules.get("ray", True) is None:  # hidden from vLLM
+        monkeypatch.delitem(sys.modules, "ray")
     failures = {}
     for path in sorted((ROOT / package).rglob("*.py")):
         name = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-        if name.endswith(PROGRAMS + OTHER_VERSION):
+        if name.endswith(PROGRAMS + CPU_ONLY):
             continue
         try:
             namespace = vars(importlib.import_module(name))

@@ -71,6 +71,11 @@ def keep_finder_first(installed_code: ModuleType) -> None:
     installed_code.pin_sources = keep_behind
 
 
+def ignore_stragglers(straggler: ModuleType) -> None:
+    """In Triton's interpreter, a rank with more requests takes many times as long as its peers."""
+    straggler.StragglerDetector.observe = lambda *_, **__: {}
+
+
 def treat_cpu_as_accelerator(devices: ModuleType) -> None:
     devices.is_accelerator = lambda _: True
 
@@ -83,6 +88,7 @@ PATCHED = {
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker": copy_by_blocks,
     "vllm.v1.sample.ops.topk_topp_sampler": use_torch_top_p,
     "vllm._cpu_ops": drop_state_arguments,
+    "watchdog.heartbeat.straggler": ignore_stragglers,
 }
 REPLACED = {"elastic_daemon.rank.worker.runner_v1.cpu": Path(__file__).with_name("cpu_runner.py")}
 

@@ -2,8 +2,8 @@ apiVersion: v2
 name: elastic-daemon
 description: Fault-tolerant serving of mixture-of-experts models on vLLM
 type: application
-version: 0.3.0
-appVersion: "0.3.0"
+version: 0.4.0
+appVersion: "0.4.0"
 kubeVersion: ">=1.27.0-0"
 home: https://github.com/elastic-ep-daemon/elastic-ep-daemon
 keywords: [vllm, inference, mixture-of-experts, gpu]

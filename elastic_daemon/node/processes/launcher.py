@@ -22,6 +22,7 @@ import structlog
 
 from elastic_daemon.errors import ConfigError, ControlClosed, StartError
 from elastic_daemon.node.processes.exit_status import read_exit_reason
+from elastic_daemon.node.resources import max_compiler_jobs
 from elastic_daemon.node.runtime.files import FALLBACK_HOME
 from elastic_daemon.settings.environment import FALSE_VALUES
 from elastic_daemon.wire.codec import MAX_LINE_BYTES, Decoder, InvalidMessage, encode
@@ -149,6 +150,7 @@ def child_environment(interface: str | None = None) -> dict[str, str]:
     env.pop("VLLM_DISTRIBUTED_USE_SPLIT_GROUP", None)  # with it, those groups would listen on Gloo's ports
     if env.get("VLLM_NO_USAGE_STATS", "").strip().lower() not in FALSE_VALUES:
         env["VLLM_NO_USAGE_STATS"] = "1"  # with `true`, vLLM would still send them
+    env["MAX_JOBS"] = env.get("MAX_JOBS") or str(max_compiler_jobs())
     # Put our virtual environment first, as if it were activated: compiling kernels at startup needs `ninja`.
     path = os.pathsep.join((sysconfig.get_path("scripts"), env.get("PATH") or os.defpath))
     forced = {name: CHILD_ENV_DEFAULTS[name] for name in FORCED_ENV_VARS}

@@ -1,16 +1,10 @@
-"""A head with `--device cuda` and no driver serves requests. CPU ranks stand in for those on GPUs.
-
-To run the head on vLLM's CUDA build, set HEAD_PYTHON to the interpreter of an environment with the extra
-`cuda-previous`, which has the vLLM version of the CPU build.
-"""
+"""A head with `--device cuda` and no driver serves requests. CPU ranks stand in for those on GPUs."""
 
 import asyncio
 import contextlib
-import os
 import re
 import subprocess
 import sys
-from importlib.util import find_spec
 
 import httpx
 import psutil
@@ -18,22 +12,22 @@ import pytest
 
 from bench.lib.multimodal import image_part
 from bench.lib.ports import find_free_ports
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import needs
 from tests.e2e.cluster import Cluster, assert_correct_output
 from tests.support.certificates import make_hosts_key
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.newer_vllm, needs(V0_36)]
 
 
-def test_head_without_a_driver_serves_through_a_kill(socket_dir, monkeypatch):
+def test_head_without_a_driver_serves_through_a_kill(socket_dir):
     head, key = f"127.0.0.1:{find_free_ports()}", ("--hosts-key", str(make_hosts_key(socket_dir / "hosts.pem")))
     agent = ("agent", head, *key, "--device", "cpu", "--ranks", "2", "--runtime-dir", str(socket_dir / "agent"))
     ranks = ("--data-parallel-size", "2", "--local-ranks", "0", "--ranks-per-host", "2", "--restore", "auto")
     with contextlib.ExitStack() as stack:
         process = stack.enter_context(subprocess.Popen([sys.executable, "-m", f"{__package__}.cpu_agent", *agent]))
         stack.callback(process.kill)
-        with monkeypatch.context() as patch:
-            patch.setattr(sys, "executable", os.environ.get("HEAD_PYTHON", sys.executable))
-            cluster = Cluster(socket_dir / "head", "--device", "cuda", "--hosts-listen", head, *key, *ranks, warm=False)
+        cluster = Cluster(socket_dir / "head", "--device", "cuda", "--hosts-listen", head, *key, *ranks, warm=False)
         stack.enter_context(cluster)
 
         assert_correct_output(cluster, during=lambda: cluster.kill(1))
@@ -49,8 +43,6 @@ def test_head_without_a_driver_serves_through_a_kill(socket_dir, monkeypatch):
         assert not [path for path in libraries if re.search(r"/lib(cuda|nvidia-ml)\.so", path)]
 
 
-@pytest.mark.multimodal
-@pytest.mark.skipif(find_spec("torchvision") is None, reason="needs torchvision: run `make test-multimodal`")
 async def test_images_are_limited_by_the_encoder_cache_of_the_ranks(socket_dir, tmp_path):
     from tests.contract.frontend.standby import start_standby
     from tests.contract.models.multimodal import write

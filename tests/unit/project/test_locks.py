@@ -14,7 +14,7 @@ EXTRAS = PROJECT["optional-dependencies"]
 
 def read_pins(python, *names):
     lines = (line for name in names for line in (ROOT / "requirements" / f"{name}.txt").read_text().splitlines())
-    pins = [Requirement(line.removesuffix("\\")) for line in lines if line[:1].isalnum()]
+    pins = [Requirement(line.partition("#")[0].removesuffix("\\")) for line in lines if line[:1].isalnum()]
     pins = [pin for pin in pins if not pin.marker or pin.marker.evaluate({"python_version": python})]
     assert len(pins) == len({pin.name for pin in pins})
     return {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}

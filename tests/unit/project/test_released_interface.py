@@ -44,8 +44,8 @@ from watchdog.policy.state import StateStore
 from watchdog.policy.verdict import GpuHistory, Verdict
 
 DATA = ROOT / "tests/unit/project/data/released"
-RELEASED = json.loads((DATA / "18bd18ea.json").read_text())
-REMOVED = {"share/doc/elastic-daemon/deploy/kubernetes/elastic-daemon.yaml": "LeaderWorkerSet"}
+RELEASED = json.loads((DATA / "38a598bc.json").read_text())
+REMOVED: dict[str, str] = {}
 """Each removed name, as `missing` reports it, and a word of its upgrade step."""
 
 LOG_LEVELS = {"debug", "info", "warning", "error", "exception"}
@@ -218,10 +218,10 @@ def test_programs():
     assert not missing("programs", tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].keys())
 
 
-@pytest.mark.parametrize("word", REMOVED.values())
-def test_each_removal_has_an_upgrade_step(word):
+def test_each_removal_has_an_upgrade_step():
     sections = (ROOT / "CHANGELOG.md").read_text().split("\n#")
-    assert any(word in section for section in sections if section.startswith("## Upgrade steps"))
+    steps = next(section for section in sections if section.startswith("## Upgrade steps"))
+    assert [name for name, word in REMOVED.items() if word not in steps] == []
 
 
 @pytest.mark.parametrize("command", RELEASED["JSON of commands"])

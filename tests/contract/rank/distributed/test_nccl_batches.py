@@ -14,6 +14,7 @@ import torch
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.distributed import nccl_bindings
 from elastic_daemon.rank.distributed.nccl_lifecycle import NcclAbort
+from elastic_daemon.vllm_compat import nccl_library
 from tests.contract.rank.distributed.stub_libraries import compile_library
 
 pytestmark = pytest.mark.contract
@@ -43,7 +44,7 @@ class FakeTorchGroup:
 @pytest.fixture
 def torch_group(tmp_path, monkeypatch):
     path = compile_library(tmp_path / "libbatches.so", str(Path(__file__).with_name("nccl_batch_stub.c")))
-    monkeypatch.setattr(nccl_bindings, "TORCH_CUDA_LIBRARY", str(path))
+    monkeypatch.setattr(nccl_library, "TORCH_CUDA_LIBRARY", str(path))
     return FakeTorchGroup(path)
 
 
@@ -121,7 +122,7 @@ def test_batch_left_open_by_torch_is_closed_without_gil(group, torch_group):
 
 
 def test_torch_without_nccl_symbols_is_rejected(monkeypatch):
-    monkeypatch.setattr(nccl_bindings, "TORCH_CUDA_LIBRARY", "libc.so.6")
+    monkeypatch.setattr(nccl_library, "TORCH_CUDA_LIBRARY", "libc.so.6")
     with pytest.raises(RuntimeError, match="ncclGroupStart"):
         nccl_bindings.NcclGroupCalls()
 

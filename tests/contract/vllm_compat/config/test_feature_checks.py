@@ -15,7 +15,7 @@ from vllm.config.watermarking import WatermarkConfig
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.by_version import OPTIONS_SINCE_0_36, VLLM
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import feature_checks
 from elastic_daemon.vllm_compat.config.build import build_deployment
 from elastic_daemon.vllm_compat.config.feature_checks import check_library_versions
@@ -132,7 +132,7 @@ def test_hybrid_kv_cache_is_kept_for_convolutions(options, hits, at_risk):
 
 def test_draft_redundant_experts_option_is_cleared(monkeypatch):
     """vLLM 0.36 would demand --enable-eplb for it, even if that flag is given."""
-    monkeypatch.setattr(type(VLLM), "missing_options", OPTIONS_SINCE_0_36)
+    monkeypatch.setattr(type(VLLM), "missing_options", {"initial_placement": None, "rebalance": True})
     eplb_config = SimpleNamespace(**vars(EPLBConfig()) | {"draft_num_redundant_experts": 0})
     with structlog.testing.capture_logs() as logs:
         feature_checks.check_eplb_config(eplb_config, single_process=False)

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from elastic_daemon.errors import ConfigError, ControlClosed, StartError
+from elastic_daemon.node import resources
 from elastic_daemon.node.processes import launcher
 from elastic_daemon.node.processes.launcher import (
     CHILD_ENV_DEFAULTS,
@@ -259,3 +260,14 @@ async def test_call_fails_after_zygote_exit() -> None:
     with pytest.raises(ControlClosed):
         await zygote.call(CheckAccess("/"), AccessResult)
     zygote.shut_down()
+
+
+@pytest.mark.parametrize(
+    ("limits_gib", "given", "jobs"),
+    [([2048], "", "96"), ([2048, 64], "", "3"), ([2048, 256, 64], "", "3"), ([2048, 8], "", "1"), ([8], "12", "12")],
+)
+def test_kernel_builds_fit_the_memory_limit(monkeypatch, limits_gib, given, jobs):
+    monkeypatch.setattr(resources, "memory_capacities", lambda: [resources.Capacity(0, n << 30) for n in limits_gib])
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(96))
+    monkeypatch.setenv("MAX_JOBS", given)
+    assert child_environment()["MAX_JOBS"] == jobs
