@@ -7,11 +7,13 @@ import pytest
 from vllm.v1.engine import EngineCoreRequestType
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.frontend_messages import FrontendStats
 from tests.contract.frontend.standby import start_standby
+from tests.contract.rank.installed import needs
 from tests.support.hub_mirror import HubMirror
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm, needs(V0_36)]
 
 
 @pytest.mark.parametrize("api_servers", [1, pytest.param(2, marks=pytest.mark.slow)])

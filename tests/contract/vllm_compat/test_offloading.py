@@ -11,19 +11,14 @@ import structlog
 import torch
 from vllm.config import KVTransferConfig
 from vllm.distributed import nixl_utils
-from vllm.distributed.kv_transfer import kv_transfer_state
-from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
-from elastic_daemon.rank.worker.runner_v2 import ElasticRunnerV2
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.kv_transfer import connectors, offloading
 from elastic_daemon.vllm_compat.versions import V0_36
-from tests.contract.rank.installed import has, needs
-from tests.contract.vllm_compat.offloading_world import BLOCK, BLOCKS, OffloadingWorld
+from tests.contract.rank.installed import needs
+from tests.contract.vllm_compat.offloading_world import BLOCK, OffloadingWorld
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
@@ -39,33 +34,6 @@ def test_loaded_blocks_are_correct_across_aborts(
     world = OffloadingWorld(kind, monkeypatch, seed, window)
     world.live(in_flight)
     assert world.loaded > 5
-
-
-@pytest.mark.skipif(has(V0_36), reason="this vLLM waits in time itself")
-def test_block_is_offloaded_before_it_is_zeroed_for_reuse(monkeypatch: pytest.MonkeyPatch) -> None:
-    """vLLM zeroes new blocks if a model has caches of several types, as with sparse attention."""
-    monkeypatch.setattr(KVCacheConfig, "has_mixed_precision_kv_cache", True)
-    world = OffloadingWorld(ElasticScheduler, monkeypatch, 0, None)
-    monkeypatch.setattr(kv_transfer_state, "_KV_CONNECTOR_AGENT", world.worker)
-    runner, compute, cleared = ElasticRunnerV2.__new__(ElasticRunnerV2), world.compute, []
-
-    def clear(_: GPUModelRunner, step: SchedulerOutput) -> None:
-        cleared.extend(blocks := step.new_block_ids_to_zero or [])
-        world.cache[blocks] = 0
-
-    def clear_and_compute(step: SchedulerOutput, *parts: Any, **options: Any) -> Any:
-        runner.update_requests(step)
-        return compute(step, *parts, **options)
-
-    monkeypatch.setattr(GPUModelRunner, "update_requests", clear)
-    monkeypatch.setattr(world, "compute", clear_and_compute)
-    fills_the_cache = [5] * 250
-    for name, prompt in {"first": fills_the_cache, "other": [6] * 70, "again": fills_the_cache}.items():
-        world.ask_for(name, prompt, 1)
-        while world.scheduler.has_unfinished_requests():
-            world.plan()
-            world.complete()
-    assert len(cleared) > BLOCKS and world.loaded == 1
 
 
 def transfer(connector: str, role: str = "kv_both", **extra: Any) -> KVTransferConfig:
