@@ -4,22 +4,20 @@ import csv
 import io
 import math
 import re
-from datetime import UTC, datetime
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from elastic_daemon.cli.plan.trace_prometheus import parse_range_query
 from elastic_daemon.cli.plan.trace_series import OUTPUT, PROMPT, find_kind, normalize_name, to_load, to_minutes
+from elastic_daemon.cli.plan.trace_times import ELAPSED_UNITS_S, parse_date, to_seconds
 from elastic_daemon.errors import ConfigError
 from watchdog.system.text_files import TextFileError, read_text
 
-TIME, MINUTE = "time", "minute"
-TIME_NAMES: Final = (MINUTE, TIME, "timestamp", "datetime", "date")
+TIME: Final = "time"
+TIME_NAMES: Final = (*ELAPSED_UNITS_S, TIME, "timestamp", "datetime", "date")
 REQUIRED_COLUMNS: Final = (TIME, PROMPT, OUTPUT)
 DELIMITERS: Final = ",;\t|"
-DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
-MIN_UNIX_MILLISECONDS: Final = 1e11
 
 NUMBER_FORMATS: Final = {
     decimal: re.compile(
@@ -51,28 +49,20 @@ def read_trace(path: Path) -> list[float]:
 def parse_trace(text: str) -> list[float]:
     """Return the work of each minute. Raises TextFileError."""
     names, rows = _read_rows(text)
-    times = [(line, cells.pop(TIME)) for line, cells in rows] if DATE.match(rows[0][1][TIME]) else None
+    is_number = any(pattern.fullmatch(rows[0][1][TIME]) for pattern in NUMBER_FORMATS.values())
+    times = None if is_number else [(line, cells.pop(TIME)) for line, cells in rows]
     decimals = _decimal_separators(rows)
     values = [{column: _value(line, column, cell, decimals) for column, cell in cells.items()} for line, cells in rows]
     if times is not None:
-        seconds = [_parse_date(line, cell) for line, cell in times]
+        seconds = [parse_date(line, cell) for line, cell in times]
     else:
-        unit = 60 if names[TIME] == MINUTE else 1e-3 if values[0][TIME] >= MIN_UNIX_MILLISECONDS else 1
-        seconds = [row[TIME] * unit for row in values]
+        seconds = to_seconds(rows[0][0], names[TIME], [row[TIME] for row in values])
     step_s = _find_step([line for line, _ in rows], seconds)
     try:
         prompt, output = (to_load(names[kind], [row[kind] for row in values]) for kind in (PROMPT, OUTPUT))
         return to_minutes(prompt, output, step_s)
     except ValueError as error:
         raise TextFileError(str(error), rows[0][0]) from error
-
-
-def _parse_date(line: int, cell: str) -> float:
-    try:
-        moment = datetime.fromisoformat(cell)
-    except ValueError as error:
-        raise TextFileError(f"expected a time such as 2026-12-01 08:30:00, got {cell!r}", line) from error
-    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
 
 
 def _find_step(lines: list[int], seconds: list[float]) -> float:

@@ -200,6 +200,8 @@ def counter(load, restart_at=None):
         lambda at: datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%S.000Z"),
         lambda at: at,
         lambda at: at * 1000,
+        lambda at: at * 10**6,
+        lambda at: f"{at / 86400 + 25569:.6f}",
     ],
 )
 @pytest.mark.parametrize("minutes", [1, 5])
@@ -215,6 +217,29 @@ def counter(load, restart_at=None):
 def test_exports_of_monitoring_give_the_same_load(stamp, minutes, header, convert):
     rows = (f"{stamp(START + 60 * minutes * n)},{value},{value}" for n, value in enumerate(convert(LOAD[::minutes])))
     assert shape(parse_trace("\n".join((header, *rows)))) == shape(LOAD)
+
+
+@pytest.mark.parametrize(
+    "times",
+    [
+        ("12/3/2026 00:00:00", "12/3/2026 01:00:00"),
+        ("08:00", "08:05"),
+        ("0", "1"),
+        ("0.041667", "0.083333"),
+        ("202612030800", "202612030801"),
+        ("2026120308", "2026120309"),
+        ("20261203080000", "20261203080100"),
+    ],
+)
+def test_time_of_uncertain_unit_is_refused_with_the_accepted_forms(times):
+    with pytest.raises(TextFileError, match="2026-12-01 08:30:00"):
+        parse_trace("\n".join(("Time,prompt_tokens,output_tokens", *(f"{at},5,1" for at in times))))
+
+
+@pytest.mark.parametrize(("column", "first", "step"), [("minute", START, 60), ("minute", 46359, 1), ("second", 0, 60)])
+def test_unit_of_a_time_follows_from_its_size_and_then_from_its_column(column, first, step):
+    rows = (f"{first + step * n},5,1" for n in range(30))
+    assert len(parse_trace("\n".join((f"{column},prompt_tokens,output_tokens", *rows)))) == 30
 
 
 def test_counters_under_the_name_of_a_load_are_refused():
