@@ -13,7 +13,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from elastic_daemon.api.cors import ErrorCorsMiddleware, parse_cors_flags
-from elastic_daemon.api.error_responses import format_anthropic_error
+from elastic_daemon.api.error_responses import error_response, format_anthropic_error
 from elastic_daemon.api.paths import PathAliasMiddleware, is_control_path
 from elastic_daemon.api.route_policy import ErrorFormat, get_route_policy
 from elastic_daemon.settings.early_flags import peek_flag, preparse_flags
@@ -21,7 +21,7 @@ from elastic_daemon.settings.early_flags import peek_flag, preparse_flags
 
 def add_edge_middleware(app: ASGIApp, options: Mapping[str, Any]) -> ASGIApp:
     """Wrap `app`, including its authentication and limits. `options` are vLLM's arguments."""
-    app = ErrorCorsMiddleware(ErrorFormatMiddleware(app, options["root_path"]), options)
+    app = ErrorCorsMiddleware(ErrorFormatMiddleware(refuse_websockets(app), options["root_path"]), options)
     if options["enable_request_id_headers"]:
         app = RequestIdMiddleware(app)
     return PathAliasMiddleware(app, options["root_path"])
@@ -35,6 +35,17 @@ def parse_edge_flags(flags: Sequence[str]) -> Mapping[str, Any]:
     with contextlib.suppress(argparse.ArgumentError):
         return options | vars(preparse_flags(parser, flags)[0])
     return options | vars(parser.parse_args([]))
+
+
+def refuse_websockets(app: ASGIApp) -> ASGIApp:
+    """Respond with 426, on which clients fall back to HTTP at once."""
+    refusal = error_response(426, "BadRequestError", "WebSockets are not supported; use HTTP")
+
+    def serve(scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
+        is_handshake = scope.get("method") == "GET" and (b"upgrade", b"websocket") in scope["headers"]
+        return (refusal if is_handshake else app)(scope, receive, send)
+
+    return serve
 
 
 class RequestIdMiddleware:

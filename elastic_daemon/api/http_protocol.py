@@ -20,6 +20,8 @@ class NoUpgradeProtocol(HttpToolsProtocol):
     headers without `Upgrade`, followed by the remaining data, and it alone decides where the request ends.
     """
 
+    _offers_websocket = False
+
     def data_received(self, data: bytes | memoryview) -> None:
         self._unset_keepalive_if_required()
         rest = memoryview(data)
@@ -36,6 +38,9 @@ class NoUpgradeProtocol(HttpToolsProtocol):
 
     def _reparse_without_upgrade(self) -> None:
         lines = [b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())]
+        self._offers_websocket = any(
+            name == b"upgrade" and value.lower() == b"websocket" for name, value in self.headers
+        )
         lines += (b"%s: %s" % header for header in self.headers if header[0] != b"upgrade")
         self.parser = httptools.HttpRequestParser(self)  # the old one reads nothing after `Connection: close`
         self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # ignore trailing data, as uvicorn does
@@ -43,6 +48,9 @@ class NoUpgradeProtocol(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         if not self.parser.should_upgrade():
+            if self._offers_websocket:  # the application refuses it
+                self.headers.append((b"upgrade", b"websocket"))
+                self._offers_websocket = False
             super().on_headers_complete()
             if self.cycle is not None and self.cycle.scope is self.scope:
                 self.cycle.transport = cast(asyncio.Transport, _HeadBuffer(self.cycle))

@@ -307,7 +307,8 @@ class Controller:
                 self.capacity.on_loaded(record)
             case p.RankReady():
                 self.checks.on_ready(event, record)
-                self.coordinator.on_ready(event, record)
+                if self.core.is_current(record.identity):  # unless its audit has excluded it
+                    self.coordinator.on_ready(event, record)
             case p.RankExited():
                 self.coordinator.exclude_ranks({record.rank: event.status}, device_error=event.by_device)
             case p.RankFailed() if event.refused and self.core.phase is Phase.STARTING:

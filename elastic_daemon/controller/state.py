@@ -5,6 +5,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from elastic_daemon.controller.deadlines import NO_RANK, Deadline, Deadlines
+from elastic_daemon.controller.experts.weights import ServedWeights
 from elastic_daemon.controller.integrity.doubted_steps import StepRecord
 from elastic_daemon.controller.membership import SERVING_STATES, Membership, RankRecord
 from elastic_daemon.controller.policy import Policy
@@ -64,7 +65,9 @@ class ControllerState:
         self.status_reason = ""  # why the daemon is unavailable or stopping
         self.admission_closed = False  # new requests are rejected; a recovery during the shutdown does not reopen it
         self.cache_generation = 0  # increases with each corruption, which invalidates all cached KV blocks
+        self.distrusted_since = 0.0  # the Unix time from which the latest corruption may have changed tokens
         self.steps = StepRecord()
+        self.weights = ServedWeights()
         self._wall_clock_offset = wall_clock_offset
         self._actions: list[Action] = []
 

@@ -146,6 +146,8 @@ class StatusReporter:
             transferring_kv=self._transfers.is_running,
             pool_nodes=self._transfers.pool_nodes(),
             cache_generation=core.cache_generation,
+            distrusted_since=core.distrusted_since,
+            weights=core.weights.target_digest,
         )
         core.emit(Publish(membership))
 

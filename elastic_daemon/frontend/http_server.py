@@ -20,7 +20,7 @@ from typing import Protocol, cast
 import structlog
 import uvicorn
 from fastapi import FastAPI
-from prometheus_client import REGISTRY
+from prometheus_client import REGISTRY, Gauge
 from starlette.types import ASGIApp
 from tenacity import AsyncRetrying
 from uvicorn.logging import DefaultFormatter
@@ -50,8 +50,9 @@ from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, create_
 from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
+from elastic_daemon.frontend.resume.resumable_llm import ResumableAsyncLLM
 from elastic_daemon.frontend.resume.tunnel import FROM_NODE, TunnelMiddleware
-from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering
+from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering, patch_request_handling
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.settings.tls import TlsConfig, TlsError
 from elastic_daemon.telemetry.exposition import RegistryRenderer, format_families
@@ -71,6 +72,8 @@ CERT_RELOAD_WAIT_S = 0.1
 
 DRAIN_POLL_INTERVAL_S = 0.05
 NODE_HANDSHAKE_TIMEOUT_S = 5.0
+
+SANDBOX_JOBS_WAITING = Gauge("elastic_sandbox_jobs_waiting", "Large requests and new grammars that wait for a sandbox")
 
 
 def tune_runtime() -> None:
@@ -166,22 +169,24 @@ class ApiServer:
         deployment: Deployment,
         fork_request: ForkFrontend,
         client: BaseEngineClient,
-        sandboxes: SandboxPool,
+        sandbox_launcher: socket.socket,
         fetch_metrics: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
         """`fetch_metrics` returns vLLM's metrics of all API servers. It is None if this is the only one."""
         self._deployment, self._fork_request, self._client = deployment, fork_request, client
-        self._sandboxes = sandboxes
+        self._sandbox_launcher = sandbox_launcher
         self._fetch_metrics = fetch_metrics or self.render_local_metrics
         self._has_served = False
         self._in_handover = False
+        self._cache_generation = 0
         self._build_document: Callable[[], object] | None = None
         self._cert_reload_tasks: set[asyncio.Task[None]] = set()
         self._cert_reload_lock = asyncio.Lock()
         self._draining = asyncio.Event()
         self._node_errors = RateLimitedLog()
         self.exposition = RegistryRenderer(REGISTRY)
-        self._llm: AsyncLLM
+        self._llm: ResumableAsyncLLM
+        self._sandboxes: SandboxPool
         self._auth: AuthMiddleware
         self._gates: Gates
         self._drain_gate: DrainGate
@@ -193,6 +198,9 @@ class ApiServer:
     async def prepare(self) -> None:
         settings, tls, deployment = self._fork_request.settings, self._fork_request.tls, self._deployment
         self._in_handover = settings.in_handover
+        patch_request_handling(deployment, settings)
+        self._sandboxes = SandboxPool(self._sandbox_launcher, get_sandbox_limits(settings, deployment.config))
+        SANDBOX_JOBS_WAITING.set_function(lambda: self._sandboxes.num_waiting)
         self._llm = make_llm(deployment, self._client)
         exit_on_output_handler_failure(self._llm)
         openai_app = await make_app_with_retry(deployment, self._llm)
@@ -218,8 +226,9 @@ class ApiServer:
         if not deployment.args.disable_uvicorn_access_log:
             app = AccessLog(app, deployment.args.disable_access_log_for_endpoints)
         if settings.serves_gateways:
-            weights = self._fork_request.weights_id
-            app = TunnelMiddleware(app, settings.gateway_key, weights, self._get_state, self._has_room)
+            app = TunnelMiddleware(
+                app, settings.gateway_key, lambda: self._client.membership.weights, self._get_state, self._has_room
+            )
         _configure_uvicorn_logging()
         self._server = EmbeddedServer(
             uvicorn.Config(
@@ -382,6 +391,9 @@ class ApiServer:
         return fail_requests(self._llm, self._client, request_ids, reason, status)
 
     async def on_membership(self, membership: Membership) -> None:
+        if membership.cache_generation != self._cache_generation:
+            self._cache_generation = membership.cache_generation
+            self._llm.interrupt_unsent()
         if membership.serving and not self._has_served:
             self._has_served = True
             refresh_cache_info(self._llm)

@@ -87,7 +87,7 @@ def preload_frontend_modules() -> None:
             importlib.import_module(name)
 
 
-def make_llm(deployment: Deployment, client: BaseEngineClient) -> AsyncLLM:
+def make_llm(deployment: Deployment, client: BaseEngineClient) -> ResumableAsyncLLM:
     """Create vLLM's `AsyncLLM` with `client` in place of its own engine client."""
     # vLLM creates no stats logger unless info logging is enabled.
     request_logging.enable_info_logging(request_logging.get_requested_loggers(deployment.config))

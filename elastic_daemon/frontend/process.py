@@ -27,10 +27,9 @@ from elastic_daemon.frontend.api_servers.pool import ApiServerPool
 from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
 from elastic_daemon.frontend.node_connections import receive_node_connections
+from elastic_daemon.frontend.requests import distrust
 from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
 from elastic_daemon.frontend.requests.poison import MAX_CRASHES, MAX_DEATHS
-from elastic_daemon.frontend.sandbox.offload import start_sandboxes
-from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.node.processes.startup import enable_stack_dumps
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.config.build import Deployment
@@ -77,9 +76,9 @@ class Frontend:
     """Connects the HTTP servers, the engine client and the supervisor."""
 
     def __init__(
-        self, deployment: Deployment, fork_request: ForkFrontend, helpers: ApiServerLauncher | SandboxPool
+        self, deployment: Deployment, fork_request: ForkFrontend, helpers: ApiServerLauncher | socket.socket
     ) -> None:
-        """With a launcher, API servers serve HTTP. With sandboxes, this process does."""
+        """With a launcher, API servers serve HTTP. With the socket for a sandbox zygote, this process does."""
         self._deployment = deployment
         self._fork_request = fork_request
         self._helpers = helpers
@@ -113,7 +112,7 @@ class Frontend:
         loop.add_signal_handler(signal.SIGTERM, self._api.drain, "the front end is stopping")
         suppress_accept_tracebacks(loop)
         async with asyncio.TaskGroup() as tasks:
-            loops = self._supervisor_loop(reader), self._stats_loop(), self._fail_unsent_loop(), self._rebalance_loop()
+            loops = self._supervisor_loop(reader), self._stats_loop(), self._failure_loop(), self._rebalance_loop()
             background = list(map(tasks.create_task, (*loops, self._stop_when_drained())))
             serving = tasks.create_task(self._api.serve())
             while not self._api.started and not serving.done():
@@ -184,7 +183,6 @@ class Frontend:
             match message:
                 case Membership():
                     await self._on_membership(message)
-                    await self._api.on_membership(message)
                     self._has_membership.set()
                 case FrontendSettings():
                     self._client.ignore_rank_header = message.ignore_rank_header
@@ -230,22 +228,28 @@ class Frontend:
             self._send(RequestsLost(count, reason))
         self._send_stats()  # if this process exits now, the supervisor counts all of its last report as lost
 
-    async def _fail_requests(self, requests: Iterable[str] | None, reason: str) -> int:
-        failed = await self._api.fail_requests(requests, reason)
-        if failed:
-            self._report_lost(failed, reason)
+    async def _fail_requests(
+        self, requests: Iterable[str] | None, reason: str, status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+    ) -> int:
+        failed = 0
+        if requests is None and (unconfirmed := self._client.unconfirmed):  # or a gateway would continue them elsewhere
+            failed = await self._fail_requests(unconfirmed, distrust.REASON, HTTPStatus.INTERNAL_SERVER_ERROR)
+        if count := await self._api.fail_requests(requests, reason, status):
+            self._report_lost(count, reason)
             if requests is None:
-                log.warning("requests_failed", count=failed, reason=reason)
-        return failed
+                log.warning("requests_failed", count=count, reason=reason)
+        return failed + count
 
-    async def _fail_in_recovery(self, requests: Iterable[str] | None, reason: str) -> None:
-        failed = await self._fail_requests(requests, reason)
+    async def _fail_in_recovery(
+        self, requests: Iterable[str] | None, reason: str, status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+    ) -> None:
+        failed = await self._fail_requests(requests, reason, status)
         self._num_lost += failed
 
-    async def _fail_unsent_loop(self) -> None:
+    async def _failure_loop(self) -> None:
         while True:
-            request_id, reason = await self._client.send_failures.get()
-            await self._fail_requests((request_id,), reason)
+            request_id, reason, status = await self._client.failures.get()
+            await self._fail_requests((request_id,), reason, status)
 
     async def _poll_suspended(self) -> None:
         """Request a check for the requests with non-finite logits, and fail those that have waited too long for one."""
@@ -274,6 +278,7 @@ class Frontend:
 
     async def _on_membership(self, membership: Membership) -> None:
         result = await self._client.apply_membership(membership)
+        await self._api.on_membership(membership)  # before any request fails, so that gateways learn why
         if result.given_up:
             await self._give_up(result.given_up, MAX_DEATHS, "died")
         if result.crash_culprits:
@@ -284,7 +289,9 @@ class Frontend:
             await self._fail_in_recovery(None, membership.reason)
 
     async def _give_up(self, requests: tuple[str, ...], deaths: int, verb: str) -> None:
-        await self._fail_in_recovery(requests, f"given up after {deaths} ranks {verb} computing it")
+        """Respond with a client error, because SDKs and proxies would repeat any other."""
+        reason = f"given up after {deaths} ranks {verb} computing it"
+        await self._fail_in_recovery(requests, reason, HTTPStatus.UNPROCESSABLE_ENTITY)
         log.warning("requests_given_up", requests=requests, deaths=deaths)
 
     def _acknowledge_membership(self, membership: Membership, result: MembershipResult) -> None:
@@ -328,6 +335,7 @@ class Frontend:
     async def _stats_loop(self) -> None:
         while True:
             self._send_stats(with_load=True)
+            self._client.mark_progress()
             with contextlib.suppress(ConnectionError):
                 await self._writer.drain()
             await asyncio.sleep(STATS_INTERVAL_S)
@@ -339,9 +347,10 @@ async def _read_messages(reader: asyncio.StreamReader) -> AsyncIterator[ToFronte
             yield message
 
 
-def run_frontend(deployment: Deployment, fork_request: ForkFrontend, launcher: ApiServerLauncher | None = None) -> None:
+def run_frontend(
+    deployment: Deployment, fork_request: ForkFrontend, helpers: ApiServerLauncher | socket.socket
+) -> None:
     """Run the front end in a fresh fork of the zygote, until it has drained."""
     configure_logging(fork_request.settings.log_level)  # a reload may have changed it since the zygote started
     enable_stack_dumps()
-    helpers = launcher or start_sandboxes(deployment, fork_request.settings)
     uvloop.run(Frontend(deployment, fork_request, helpers).run())  # as in vLLM: uvloop sends tokens with less CPU

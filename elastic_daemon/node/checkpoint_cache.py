@@ -54,14 +54,18 @@ def _is_first_page_cached(fd: int) -> bool | None:
         _libc.munmap(ctypes.c_void_p(address), size)
 
 
+def list_weight_files(directory: Path, vllm_flags: Sequence[str]) -> list[Path]:
+    """Return the files that ranks load. Call this in a thread. Raises ConfigError or OSError."""
+    wait_for_storage(directory)
+    return vllm_weight_files(directory, (peek_flag(vllm_flags, "--load-format") or "auto").lower())
+
+
 def prefetch_checkpoint(directory: Path, vllm_flags: Sequence[str] = ()) -> None:
     """Read the weight files into the page cache.
 
     Raises ConfigError or OSError, also if they would not stay cached: unless all fit, the last evict the first.
     """
-    wait_for_storage(directory)
-    load_format = (peek_flag(vllm_flags, "--load-format") or "auto").lower()
-    files = [Extent(str(path), 0, path.stat().st_size) for path in vllm_weight_files(directory, load_format)]
+    files = [Extent(str(path), 0, path.stat().st_size) for path in list_weight_files(directory, vllm_flags)]
     require_memory(sum(file.size for file in files))
     if files and drops_cache_on_open(Path(files[0].path)):  # every round would fetch all files again
         raise OSError(

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import structlog
@@ -14,7 +14,6 @@ from elastic_daemon.checkpoint.file_identity import (
     describe_mismatch,
     describe_read_error,
     identify_files,
-    mtime_fix_commands,
 )
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.wire.node_messages import CheckpointStatus
@@ -24,6 +23,8 @@ log = structlog.get_logger(__name__)
 
 CHECK_INTERVAL_S = 15.0
 CHECK_TIMEOUT_S = 60.0
+
+WeightsCheck = Callable[[Path], Awaitable[str | None]]
 
 
 def wait_for_storage(directory: str | Path) -> None:
@@ -38,14 +39,16 @@ def wait_for_storage(directory: str | Path) -> None:
 
 
 class CheckpointMonitor:
-    """Checks the checkpoint on this node. It opens only files whose size or modification time has changed."""
+    """Checks the checkpoint on this node. It opens only files that were written, and so does `check_weights`."""
 
-    def __init__(self, model_info: ModelInfo, report: Callable[[CheckpointStatus], None]) -> None:
+    def __init__(
+        self, model_info: ModelInfo, report: Callable[[CheckpointStatus], None], check_weights: WeightsCheck
+    ) -> None:
+        self._check_weights = check_weights
         self.model_info = model_info
         self._report = report
         self._last_files = model_info.files
         self._logged_error: str | None = None
-        self._mtime_fixes: dict[str, str] = {}
 
     async def check(self, timeout_s: float = CHECK_TIMEOUT_S) -> None:
         """Check once. Hung storage is reported after `timeout_s` but still awaited, so it blocks only one thread."""
@@ -58,14 +61,12 @@ class CheckpointMonitor:
             return self._report_status(describe_read_error(directory, error))
         finally:
             timer.cancel()
-        self._report_status(describe_mismatch(directory, expected, self._last_files))
-        logged, self._mtime_fixes = self._mtime_fixes, mtime_fix_commands(directory, expected, self._last_files)
-        for name in sorted(self._mtime_fixes.keys() - logged.keys()):
-            log.warning("checkpoint_date_changed", file=name, if_same_bytes=self._mtime_fixes[name])
+        mismatch = describe_mismatch(directory, expected, self._last_files)
+        self._report_status(mismatch or await self._check_weights(Path(directory)))
 
     def _scan_files(self) -> FileIdentities:
         wait_for_storage(self.model_info.directory)
-        if not self.model_info.files:  # a Hub snapshot is named after its commit, so it only has to exist
+        if not self.model_info.files:  # a Hub snapshot
             os.listdir(self.model_info.directory)
             return {}
         return identify_files(self.model_info.directory, known=self._last_files)
@@ -82,6 +83,7 @@ class CheckpointMonitor:
 async def watch_checkpoint(
     get_model_info: Callable[[], ModelInfo | None],
     report: Callable[[CheckpointStatus], None],
+    check_weights: WeightsCheck,
     interval_s: float = CHECK_INTERVAL_S,
 ) -> None:
     """Periodically check this node's current checkpoint, until cancelled."""
@@ -90,5 +92,5 @@ async def watch_checkpoint(
         await asyncio.sleep(interval_s)
         if (model_info := get_model_info()) is not None and model_info.directory:
             if monitor is None or monitor.model_info is not model_info:
-                monitor = CheckpointMonitor(model_info, report)
+                monitor = CheckpointMonitor(model_info, report, check_weights)
             await monitor.check()

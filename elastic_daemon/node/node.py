@@ -5,17 +5,18 @@ the agent relays for a worker node's.
 """
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, assert_never
 
-from elastic_daemon.concurrency import BackgroundTasks, run_with_restart
-from elastic_daemon.controller.protocol import Identity
-from elastic_daemon.errors import ControlClosed, ElasticError
-from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint
+from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread, run_with_restart
+from elastic_daemon.controller.protocol import Identity, WeightFile
+from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
+from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, list_weight_files
 from elastic_daemon.node.checkpoint_watch import watch_checkpoint
 from elastic_daemon.node.expert_copies.store import CopyStore
 from elastic_daemon.node.kv_pool.endpoint import KvEndpoint
@@ -28,6 +29,8 @@ from elastic_daemon.node.runtime.rank_files import remove_heartbeat_pages, try_u
 from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuAllowList, create_simulated_gpus, query_gpus
 from elastic_daemon.node.watchdog.handler import GpuRecords, WatchdogHandler, WatchedRanks
 from elastic_daemon.node.watchdog.process import WatchdogProcess
+from elastic_daemon.node.weight_digests import DigestCache
+from elastic_daemon.node.weight_hashing import WeightHasher
 from elastic_daemon.settings.schema import Device, WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire import node_messages as m
@@ -65,6 +68,7 @@ class NodeSnapshot:
 
     gpus: GpuRecords
     kv_pool: PoolSnapshot
+    weight_digests: dict[str, str] = field(default_factory=dict)
 
 
 class NodeOwner(Protocol):
@@ -113,6 +117,7 @@ class Node:
         )
         self.copies = CopyStore(runtime, owner.report)
         self._checkpoint = ResidentCheckpoint()
+        self._hasher = WeightHasher(None if snapshot is None else snapshot.weight_digests)
         self._request: Configure | None = None
         self.model: ModelInfo | None = None
         if snapshot is None:
@@ -125,7 +130,7 @@ class Node:
 
     @property
     def snapshot(self) -> NodeSnapshot:
-        return NodeSnapshot(self.watchdog_handler.gpus, self.kv_pool.snapshot)
+        return NodeSnapshot(self.watchdog_handler.gpus, self.kv_pool.snapshot, self._hasher.served)
 
     # Startup and shutdown
 
@@ -176,8 +181,18 @@ class Node:
         self._tasks.spawn(run_watchdog())
         self._tasks.spawn(run_with_restart("kv_pool", self.kv_pool.run))
         self._tasks.spawn(run_with_restart("copy_eviction", self.copies.run))
-        watch = partial(watch_checkpoint, lambda: self.model, self._owner.report)
+        watch = partial(watch_checkpoint, lambda: self.model, self._owner.report, self._check_weights)
         self._tasks.spawn(run_with_restart("checkpoint_watch", watch))
+
+    async def _check_weights(self, directory: Path) -> str | None:
+        return await self._hasher.find_error(DigestCache(self._runtime.scratch), directory)
+
+    async def _hash_weights(self, known: tuple[WeightFile, ...]) -> None:
+        if self._request and self.model and self.model.directory:
+            list_files = partial(list_weight_files, Path(self.model.directory), self._request.arguments)
+            with contextlib.suppress(OSError, ConfigError):  # the rank reports it
+                paths = await run_in_daemon_thread(list_files)
+                await self._hasher.prepare(DigestCache(self._runtime.scratch), paths, known)
 
     async def close(self) -> None:
         """Stop all processes, including the zygote and its other children."""
@@ -199,6 +214,7 @@ class Node:
         for lifeline in self._runtime.scratch.glob("lifeline-*"):
             try_unlink(lifeline)
         self._fence.reset()
+        self._hasher = WeightHasher()
         self.kv_pool.clear()
         await self.copies.clear()
 
@@ -223,6 +239,7 @@ class Node:
             case m.StartRank():
                 self.rank_gpus[command.rank, command.incarnation] = command.gpus
                 self._tasks.spawn(self._start_rank(command))
+                self._tasks.spawn(self._hash_weights(command.weights))
             case m.KillRank(rank, incarnation, dump_stacks):
                 self.ranks.kill((rank, incarnation), dump_stacks)
             case m.WatchLifeline(rank, incarnation, lifeline):

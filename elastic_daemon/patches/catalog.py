@@ -444,7 +444,7 @@ _PATCHES = (
           "vLLM downloads media from any address, including internal services, and follows redirects to them.",
           test="contract/frontend/test_media_urls.py", remove_when="vLLM refuses non-public addresses"),
     Patch("frontend.cut_long_text", "vllm.renderers.params:TokenizeParams._text_len_check",
-          "vLLM tokenizes megabytes of text that it then truncates or rejects.",
+          "vLLM tokenizes megabytes of text that it then truncates or rejects, and fails on half a surrogate pair.",
           test="contract/frontend/test_long_text.py", remove_when=_FIXED),
     Patch("frontend.metered_outputs", "vllm.v1.engine.output_processor:OutputProcessor.add_request",
           "Nothing limits the outputs that a request holds, and the output handler, which serves all clients, converts "

@@ -20,6 +20,7 @@ from elastic_daemon.node import resources
 from elastic_daemon.node.processes.exit_detection import acquire_lifeline
 from elastic_daemon.node.processes.startup import enable_stack_dumps
 from elastic_daemon.node.runtime.fence_word import FenceWord
+from elastic_daemon.node.weight_digests import DigestCache
 from elastic_daemon.rank.device_probe import probe_device
 from elastic_daemon.rank.engine.core import ElasticEngineCore
 from elastic_daemon.rank.errors import RankFailure, is_device_fault, summarize_error
@@ -28,6 +29,7 @@ from elastic_daemon.rank.heartbeat.compilation import CompileMonitor
 from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage, StepTracker, open_heartbeat_page
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
 from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
+from elastic_daemon.rank.loaded_checkpoint import loading_checkpoint
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverExecutor
 from elastic_daemon.telemetry.logs import bind_process_fields, configure_logging
 from elastic_daemon.vllm_compat.devices import is_accelerator
@@ -178,7 +180,8 @@ def loading_weights(config: VllmConfig, **callbacks: Any) -> Iterator[None]:
     set_rank_plan(config, plan)
     if plan.checkpoint is not None:
         plan.checkpoint.verify_all()
-    yield
+    with loading_checkpoint(config, DigestCache(plan.scratch_dir), plan.on_progress):
+        yield
     if plan.checkpoint is not None:
         plan.checkpoint.verify_all()
 

@@ -252,6 +252,9 @@ class Settings(BaseModel):
     accelerator_type: str | None = Field(None, min_length=1, description="Ray's GPU type for the agents, such as H100")
     head_timeout: float = Field(900.0, ge=0, description="seconds that worker nodes keep their ranks without a head")
     leader_lease: str | None = Field(None, description="Kubernetes Lease that elects one of several heads")
+    commit_lease: str | None = Field(
+        None, min_length=1, description="Kubernetes Lease through which replicas agree on a Hugging Face commit"
+    )
     evict_workers: str | None = Field(
         None, min_length=1, description="label selector of the worker pods, to evict one that has lost a GPU"
     )

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from torch.distributed import DistStoreError
-from vllm.config import VllmConfig, get_current_vllm_config
+from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
@@ -27,7 +27,7 @@ class RankPlan:
     device_index: int = 0
     """The index among the devices visible to this process; 0 on CPU."""
     checkpoint: CheckpointIdentity | None = None
-    """The files that the rank must find; None for a Hub commit, which cannot change."""
+    """The files that the rank must find; None for a Hub commit."""
     on_progress: Callable[[], None] = lambda: None
     """Called for each tensor and kernel during startup, and during expert loads."""
     adapters: tuple[LoRAAdapter, ...] = field(default=(), repr=False)
@@ -88,17 +88,6 @@ def get_rank_plan(config: VllmConfig) -> RankPlan:
     additional = config.additional_config
     assert isinstance(additional, AdditionalConfig)
     return additional.plan
-
-
-def verify_checkpoint_file(path: str) -> None:
-    """Raise CheckpointChangedError if this file differs from the one the rank loaded. Draft models are not checked.
-
-    Call this before and after each read, with the current vLLM config set.
-    """
-    additional = get_current_vllm_config().additional_config
-    identity = additional.plan.checkpoint if isinstance(additional, AdditionalConfig) else None
-    if identity is not None and os.path.dirname(path) == identity.directory:
-        identity.verify_file(path)
 
 
 class LocalExecutor(UniProcExecutor):

@@ -102,7 +102,8 @@ class Membership:
     requests to the others, and may keep them for `drain_grace_s` while the others are full. The set can change within
     an epoch. They keep all requests while `transferring_kv`. `pool_nodes` maps each incarnation to the nodes whose KV
     pool has its blocks, starting with its own, and is empty without the pool. When `cache_generation` changes, the
-    ranks have dropped all cached blocks because of corruption.
+    ranks have dropped all cached blocks because of corruption, which may have changed tokens since the Unix time
+    `distrusted_since`. `weights` identifies the served weights, and is empty until the first group has formed.
     """
 
     epoch: int
@@ -116,6 +117,8 @@ class Membership:
     transferring_kv: bool = False
     pool_nodes: dict[int, tuple[str, ...]] = field(default_factory=dict)
     cache_generation: int = 0
+    distrusted_since: float = 0.0
+    weights: str = ""
 
     @property
     def target_ranks(self) -> tuple[int, ...]:

@@ -30,6 +30,13 @@ class UsePlainPath:
 
 
 @dataclass(frozen=True)
+class SighupHandled:
+    """The supervisor has acted on all SIGHUPs up to this monotonic time."""
+
+    up_to: float
+
+
+@dataclass(frozen=True)
 class DaemonExiting:
     """The daemon is exiting. Do not replace this supervisor, whatever its exit status."""
 
@@ -83,7 +90,7 @@ class ActivateSuccessor:
 
 
 FromSupervisor = (
-    SupervisorHeartbeat | Notify | CheckRuntimeDir | UsePlainPath | DaemonExiting
+    SupervisorHeartbeat | Notify | CheckRuntimeDir | UsePlainPath | SighupHandled | DaemonExiting
     | StartUpgrade | SteppedDown | SuccessorReady | UpgradeRejected
 )  # fmt: skip
 FromMaster = RuntimeDirStatus | SuccessorReady | UpgradeRejected | ReplaceSupervisor | ActivateSuccessor

@@ -6,7 +6,7 @@ They are method calls on the head node, and cross the agent's connection on a wo
 from dataclasses import dataclass
 from typing import Any
 
-from elastic_daemon.controller.protocol import CopiesDropped, CopiesListed, GpuSeen, Standstill
+from elastic_daemon.controller.protocol import CopiesDropped, CopiesListed, GpuSeen, Standstill, WeightFile
 from elastic_daemon.wire.zygote_messages import DownloadProgress
 
 
@@ -15,7 +15,8 @@ class StartRank:
     """Fork a rank on the node's `gpus`, which are empty if they are unknown. The reply is `RankForked`.
 
     `members` is the planned group, and `slots` the number of expert slots per layer. With `host_copies`, the rank keeps
-    copies of experts in host memory. If it `is_light`, it may read only a few experts.
+    copies of experts in host memory. If it `is_light`, it may read only a few experts. `weights` are the files that
+    the group serves, once they are known.
     """
 
     rank: int
@@ -26,6 +27,7 @@ class StartRank:
     log_level: str
     host_copies: bool
     is_light: bool = False
+    weights: tuple[WeightFile, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,6 @@
 """Requests from the supervisor to the zygote, which handles one at a time, and their replies."""
 
+import hashlib
 from dataclasses import dataclass, field
 
 from elastic_daemon.checkpoint.file_identity import FileIdentities
@@ -82,8 +83,7 @@ class ForkFrontend:
 
     `control_socket` and `http_socket` belong to the supervisor. Ranks connect to `input_address` and `output_address`.
     `settings` is a `FrontendSettings`, and `tls` is null for plain HTTP. On `relay_socket` the front end accepts the
-    requests that the supervisor has held for it, and on `nodes_socket` the connections of worker nodes' gateways. The
-    zygote fills in `weights_id` if gateways need it.
+    requests that the supervisor has held for it, and on `nodes_socket` the connections of worker nodes' gateways.
     """
 
     control_socket: str
@@ -95,7 +95,6 @@ class ForkFrontend:
     output_address: str
     relay_socket: str | None = None
     nodes_socket: str | None = None
-    weights_id: str = ""
 
     @property
     def title(self) -> str:
@@ -136,8 +135,8 @@ class ModelInfo:
     has a `commit` instead of `files`. `required_config` lists further values that must match on all nodes.
     `kv_pool_refusal` says why this configuration cannot use the KV pool. A rank's KV cache takes `kv_bytes_per_token`
     over all its shards, and `kv_cache_bytes` in total; both are 0 if unknown. `kv_offload_bytes` is a rank's
-    `--kv-offloading-size`, which its segment of the pool also provides. `weights_id` identifies the weights, and
-    `release` and `vllm_version` the code that ranks and front end run.
+    `--kv-offloading-size`, which its segment of the pool also provides. `config_digest` covers what determines
+    the answers besides the tensors. `release` and `vllm_version` name the code that ranks and front end run.
     """
 
     model: str
@@ -154,9 +153,13 @@ class ModelInfo:
     kv_bytes_per_token: int = field(default=0, compare=False)
     kv_cache_bytes: int = field(default=0, compare=False)
     kv_offload_bytes: int = field(default=0, compare=False)
-    weights_id: str = field(default="", compare=False)
+    config_digest: str = field(default="", compare=False)
     release: str = field(default="", compare=False)
     vllm_version: str = field(default="", compare=False)
+
+    def identify_weights(self, tensors_digest: str) -> str:
+        """Return an id that is equal for two daemons if a response that began on one can continue on the other."""
+        return tensors_digest and hashlib.sha256(f"{self.config_digest} {tensors_digest}".encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)

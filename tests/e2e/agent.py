@@ -3,7 +3,7 @@
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.support import fork_server
@@ -19,8 +19,9 @@ class Agent:
         env: Mapping[str, str] | None = None,
         *command: str,
         warm: bool = True,
+        wrapper: Sequence[str] = (),
     ) -> None:
-        """`head` is the head node's ADDRESS:PORT. `warm` starts the agent from the fork server."""
+        """`head` is the head node's ADDRESS:PORT. `warm` starts the agent from the fork server, without `wrapper`."""
         self.runtime_dir = directory / name
         self.log = directory / f"{name}.log"
         command = command or ("agent", head, "--name", name)
@@ -30,5 +31,5 @@ class Agent:
             if warm:
                 self.process = fork_server.start("elastic_daemon.cli", *arguments, output=log.fileno(), env=environment)
             else:
-                program = [sys.executable, "-m", "elastic_daemon.cli", *arguments]
+                program = [*wrapper, sys.executable, "-m", "elastic_daemon.cli", *arguments]
                 self.process = subprocess.Popen(program, stdout=log, stderr=subprocess.STDOUT, env=environment)

@@ -425,7 +425,7 @@ def assert_correct_output(
 def under_load(cluster: Cluster, clients: int = 8, *, may_differ: bool = False) -> Iterator[None]:
     """Keep clients streaming within this context, and assert on exit that every stream was correct.
 
-    With `may_differ`, the streams only have to be complete.
+    With `may_differ`, a stream may end before the corruption is found, or with an error because it was wrong.
     """
     prompts = PROMPTS[:clients]
     stop, flowing = threading.Event(), threading.Event()
@@ -451,6 +451,7 @@ def under_load(cluster: Cluster, clients: int = 8, *, may_differ: bool = False) 
         results = loading.result()
     for got, want in zip(results, expected_streams(prompts), strict=True):
         if may_differ:
-            assert {(seen.error, seen.usage) for seen in got} <= {(None, TOKENS)}
+            assert all(seen.usage == TOKENS for seen in got if seen.error is None)
+            assert all(json.loads(seen.error)["code"] == 500 for seen in got if seen.error)
         else:
             assert_same(got, [want] * len(got))

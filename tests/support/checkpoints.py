@@ -2,8 +2,10 @@
 
 import fcntl
 import json
+import os
 from pathlib import Path
 
+from elastic_daemon.checkpoint.safetensors_io import read_safetensors_header
 from tests.support import fork_server
 
 BUILD_TIMEOUT_S = 120.0
@@ -39,3 +41,14 @@ class Checkpoints:
                 assert status == 0, output
                 log.write_text(output)
         return model, log.read_text()
+
+
+def damage_tensor(file, name, offset=0):
+    """Invert one byte of a tensor in place, and keep the file's mtime."""
+    status = os.stat(file)
+    with open(file, "r+b") as stream:
+        stream.seek(read_safetensors_header(str(file))[name].extent.offset + offset)
+        (byte,) = stream.read(1)
+        stream.seek(-1, os.SEEK_CUR)
+        stream.write(bytes([byte ^ 0xFF]))
+    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))

@@ -26,7 +26,6 @@ FAST_POLL_INTERVAL_S = 0.05
 CACHED_TOKENS = 16
 SCRAPE_WAIT_S = 70.0
 """Prometheus scrapes once a minute by default."""
-MIN_AUDIT_RANKS = 3
 
 
 class ContinuousLoad:
@@ -81,7 +80,7 @@ async def run_corruption_drill(
         stream_client(daemon.url, endpoint.tls) as client,
     ):
         before = await daemon.health()
-        rank = choose_rank(_active_ranks(before), options, corruption)
+        rank = choose_rank(_active_ranks(before), options)
         prompts, cacheable = make_prompts(options.streams), make_cacheable_prompts(len(_active_ranks(before)))
         display.phase(f"undisturbed run: {options.streams} streams of {options.tokens} tokens")
         reference = await _run_reference(client, prompts, options.tokens)
@@ -125,10 +124,8 @@ async def run_corruption_drill(
         return result
 
 
-def choose_rank(active: Sequence[int], options: DrillOptions, corruption: Corruption) -> int:
+def choose_rank(active: Sequence[int], options: DrillOptions) -> int:
     """Return the rank to damage, which the group need not be able to spare. Raises ConfigError."""
-    if corruption.damage == "arithmetic" and len(active) < MIN_AUDIT_RANKS:
-        raise ConfigError(f"--damage arithmetic: two ranks must agree against a third, but only {len(active)} serve")
     rank = options.kill[0] if options.kill else random.Random(options.seed).choice(active)
     if rank not in active:
         raise ConfigError(f"--kill: rank {rank} is not active; active ranks: {', '.join(map(str, active))}")

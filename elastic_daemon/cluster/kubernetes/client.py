@@ -26,7 +26,7 @@ try:
     from lightkube.types import PatchType
 except ImportError as error:
     raise ConfigError(
-        f"--leader-lease and --evict-workers need the Kubernetes client ({error}). "
+        f"--leader-lease, --commit-lease and --evict-workers need the Kubernetes client ({error}). "
         "Install the daemon with its extra [kubernetes]"
     ) from error
 
@@ -75,8 +75,8 @@ class KubernetesClient:
             )
         except (lightkube.ConfigError, KeyError, OSError, ValueError, yaml.YAMLError) as error:
             raise ConfigError(
-                "--leader-lease and --evict-workers need a pod with a mounted service account token, or $KUBECONFIG "
-                f"({describe_exception(error)})"
+                "--leader-lease, --commit-lease and --evict-workers need a pod with a mounted service account token, "
+                f"or $KUBECONFIG ({describe_exception(error)})"
             ) from error
         self.namespace: str = self._client.namespace
         self._last_read = LeaseResource()

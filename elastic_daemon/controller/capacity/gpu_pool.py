@@ -229,6 +229,11 @@ class GpuPool:
         current = self._assignments.get(rank, ())
         self._avoided[rank] = (*self._avoided_except(rank, current), *current)
 
+    def prefer_other_nodes(self, rank: int) -> None:
+        """Make all GPUs of the rank's node its last choice, because the cause of its failure is the node's."""
+        on_node = tuple(uuid for uuid in self._gpus if gpu_node(uuid) == self.rank_node(rank))
+        self._avoided[rank] = (*self._avoided_except(rank, on_node), *on_node)
+
     def has_alternative(self, rank: int, now: float) -> bool:
         """Return True if the rank's next start would use other GPUs."""
         return not set(self._choose(rank, self._usable(now), self._shards)).issubset(self._assignments.get(rank, ()))

@@ -170,7 +170,7 @@ class CapacityManager:
         record = core.ranks.start(rank, core.now)
         core.arm(Deadline.RANK_START, core.policy.start_timeout_s, rank)
         members, is_light = tuple(sorted(self.wanted)), self._may_start_light(rank)
-        action = p.StartRank(rank, record.incarnation, members, core.policy.slots, gpus, is_light)
+        action = p.StartRank(rank, record.incarnation, members, core.policy.slots, gpus, is_light, core.weights.files)
         fields = {"gpu": action.gpu, "gpus": gpus} if len(gpus) > 1 else {"gpu": action.gpu}
         core.record_event("rank_starting", rank=rank, incarnation=record.incarnation, attempt=record.starts, **fields)
         core.emit(action)

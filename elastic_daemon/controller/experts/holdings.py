@@ -22,6 +22,7 @@ class ExpertTracker:
         self.expert_maps: dict[int, ExpertMap] = {}  # as reported by parked ranks
         self.damaged: dict[int, set[tuple[int, int]]] = {}  # by rank: (layer, slot), until the repair is complete
         self.layouts: dict[int, Layout | None] = {}  # from each rank's last `RankReady`
+        self.shared_states: tuple[str, ...] = ()  # of the rank that was admitted last, and of its peers
         self.placement: Placement | None = None  # the last regroup's plan, updated by later moves
         self.nodes: Hosts = {}  # of the placement's ranks
         self.host_copies: Mapping[str, frozenset[tuple[int, int]]] = {}  # by node; replaced on each change
@@ -53,9 +54,14 @@ class ExpertTracker:
         }
 
     def shares_state(self, rank: int, peers: Sequence[int]) -> bool:
-        """Return True if there are peers, and all have the same state outside their slots as `rank`."""
-        states = {None if (layout := self.layouts.get(one)) is None else layout.shared_state for one in (rank, *peers)}
-        return bool(peers) and len(states) == 1
+        """Return True if all `peers`, or without any the last ones, have the state of `rank` outside their slots."""
+        return (self._get_states(peers) or set(self.shared_states)) == self._get_states([rank])
+
+    def remember_states(self, ranks: Sequence[int]) -> None:
+        self.shared_states = tuple(sorted(self._get_states(ranks)))
+
+    def _get_states(self, ranks: Sequence[int]) -> set[str]:
+        return {"" if (layout := self.layouts.get(rank)) is None else layout.shared_state for rank in ranks}
 
     def safety(self, ranks: set[int]) -> int | None:
         """Return the expert safety of these ranks. It is cached: it takes milliseconds, and is read very often."""

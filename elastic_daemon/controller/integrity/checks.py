@@ -12,9 +12,9 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.rank_starts import CapacityManager
 from elastic_daemon.controller.capacity.verdicts import SuspectTracker
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.integrity.audit_vote import AuditResult, Voter, audits_agree, vote
+from elastic_daemon.controller.integrity.audit_vote import MIN_WITNESSES, AuditResult, Voter, audits_agree, vote
 from elastic_daemon.controller.integrity.corruption import CorruptionHandler, Finding
-from elastic_daemon.controller.membership import MEMBER_STATES, RankRecord
+from elastic_daemon.controller.membership import MEMBER_STATES, RankRecord, RankState
 from elastic_daemon.controller.scaling.planned_changes import PlannedChanges
 from elastic_daemon.controller.state import ControllerState, Phase
 
@@ -58,6 +58,7 @@ class IntegrityChecks:
         self._request: int | None = None  # the front end's last one, until it is answered
         self._not_before = float("-inf")
         self._expected: AuditResult = ()  # the last result that the ranks agreed on, or else the first one
+        self._witnesses: set[frozenset[str | int]] = set()  # the devices that have ever had that result
         self._agreed_at: dict[p.Identity, float] = {}  # the Unix time of each rank's last expected result
         self._deviating: dict[p.Identity, Audits] = {}  # kept for the vote, because the fault may be intermittent
         self._doubted: set[p.Identity] = set()  # after an inconclusive vote
@@ -68,6 +69,11 @@ class IntegrityChecks:
         if event.integrity_error is not None:
             self._errors = {key: error for key, error in self._errors.items() if self._core.is_current(key)}
             self._errors[record.identity] = event.integrity_error
+        if not self._compare(record, event.audits):
+            if record.state is RankState.STARTING and self._is_refuted(record):
+                self._corruption.repair([self._make_finding(record, event.audits)])
+        elif event.audits and record.state is RankState.STARTING:
+            self._agreed_at[record.identity] = self._core.unix_time
 
     def has_checks(self, record: RankRecord) -> bool:
         """Return whether the rank answers `CheckIntegrity`."""
@@ -90,8 +96,11 @@ class IntegrityChecks:
         self._last_checks[record.identity] = event.period_s, core.now
         if record.state not in MEMBER_STATES:
             return
-        self._compare(record.identity, event.audits)
+        if not self._compare(record, event.audits) and record.identity not in self._deviating:
+            self._deviating[record.identity], self._voted_in = event.audits, None
         if record.identity not in self._deviating:
+            audited_at = core.unix_time - max(event.period_s * (not event.serial), event.seconds)  # at the earliest
+            self._agreed_at[record.identity] = max(audited_at, self._agreed_at.get(record.identity, audited_at))
             core.steps.on_clean_check(record.identity, event.step, core.now)
         if check is not None and event.serial == check.serial and event.epoch == check.epoch == core.epoch:
             pause_s = max(event.seconds * (1 / MAX_TIME_SHARE - 1), MIN_INTERVAL_S)
@@ -110,14 +119,32 @@ class IntegrityChecks:
         period_s, at = self._last_checks[identity]
         return replace(health, check_period_s=period_s, checked_at=at)
 
-    def _compare(self, identity: p.Identity, audits: Audits) -> None:
+    def _compare(self, record: RankRecord, audits: Audits) -> bool:
+        """Return whether all shards have the expected result."""
         self._expected = self._expected or max(audits, key=len, default=())
-        if all(audits_agree(result, self._expected) for result in audits):
-            self._expected = max((self._expected, *audits), key=len)
-            if identity not in self._deviating:
-                self._agreed_at[identity] = self._core.unix_time
-        elif identity not in self._deviating:
-            self._deviating[identity], self._voted_in = audits, None
+        if not all(audits_agree(result, self._expected) for result in audits):
+            return False
+        self._expected = max((self._expected, *audits), key=len)
+        if audits:
+            self._witnesses.add(self._get_devices(record))
+        return True
+
+    def _get_devices(self, record: RankRecord) -> frozenset[str | int]:
+        return Voter(record.rank, self._capacity.gpus.assigned(record.rank), ()).devices
+
+    def _is_refuted(self, record: RankRecord) -> bool:
+        """Return whether earlier results prove a deviating rank wrong, without a majority.
+
+        They do if its own GPU had the expected result, or if two others had it, and a member still has.
+        """
+        if self._get_devices(record) in self._witnesses:
+            return True
+        members = (member for member in self._core.ranks.members if member.identity not in self._deviating)
+        return len(self._witnesses) >= MIN_WITNESSES and any(self._get_devices(m) in self._witnesses for m in members)
+
+    def _make_finding(self, record: RankRecord, audits: Audits) -> Finding:
+        shard = next((i for i, result in enumerate(audits) if not audits_agree(result, self._expected)), 0)
+        return Finding(record, shard, p.CorruptionCause.AUDIT, self._agreed_at.get(record.identity))
 
     def advance(self) -> None:
         """Start a check if one is needed and allowed now."""
@@ -184,10 +211,14 @@ class IntegrityChecks:
         outcome = vote(voters)
         results = [result for voter in voters for _, result in voter.results]
         longest = max(results, key=len, default=())
-        if outcome.agreed is None and len(voters) > 1 and all(audits_agree(longest, result) for result in results):
-            self._expected = longest
-        elif outcome.agreed is not None:
-            self._expected = outcome.agreed
+        agreed, is_unanimous = outcome.agreed, all(audits_agree(longest, result) for result in results)
+        if agreed is None and is_unanimous and len({voter.devices for voter in voters}) > 1:
+            agreed = longest
+        if agreed is not None:
+            if not audits_agree(agreed, self._expected):
+                self._witnesses = set()
+            self._expected = agreed
+            self._witnesses |= {voter.devices for voter in voters if voter.deviating_shard(agreed) is None}
         self._deviating = {
             record.identity: self._deviating.get(record.identity, check.audits[record.rank])
             for record, voter in zip(members, voters, strict=True)
@@ -196,9 +227,12 @@ class IntegrityChecks:
         if outcome.blamed:
             blamed = [(core.ranks[rank], shard) for rank, shard in outcome.blamed.items()]
             return [Finding(r, shard, p.CorruptionCause.AUDIT, self._agreed_at.get(r.identity)) for r, shard in blamed]
-        # If a rank has never had the expected result, that result may be the wrong one.
-        is_confirmed = outcome.agreed is not None or self._deviating.keys() <= self._agreed_at.keys()
-        doubted = set(self._deviating) if is_confirmed else {record.identity for record in members}
+        if outcome.agreed is None and (
+            refuted := [r for r in members if r.identity in self._deviating and self._is_refuted(r)]
+        ):
+            return [self._make_finding(record, self._deviating[record.identity]) for record in refuted]
+        # No rank that deviates has ever had the expected result, so that may be the wrong one.
+        doubted = set(self._deviating) if agreed is not None else {record.identity for record in members}
         if doubted - self._doubted:
             ranks = sorted(rank for rank, _ in doubted)
             uuids = [gpu for rank in ranks for gpu in gpus.reported_gpus(rank)]

@@ -5,6 +5,7 @@ rank is never drained, because its experts and KV blocks would spread. Unlike a 
 that could be wrong, so it also applies to ranks that the group needs, and with automation off.
 """
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -73,7 +74,9 @@ class CorruptionHandler:
         if can_reload:
             self._experts.mark_damaged(record.rank, event.slots)
         cause = p.CorruptionCause.CHECKSUM
-        finding = Finding(record, event.shard, cause, event.last_good_at, event.tensors, can_reload)
+        # The rank's clock may be ahead of ours.
+        last_good_at = event.last_good_at - max((event.sent_at or 0.0) - core.unix_time, 0.0)
+        finding = Finding(record, event.shard, cause, last_good_at, event.tensors, can_reload)
         if is_new:
             self.serials = {identity: serial for identity, serial in self.serials.items() if core.is_current(identity)}
             self.serials[record.identity] = event.serial
@@ -93,10 +96,11 @@ class CorruptionHandler:
         """Invalidate all caches, and repair the ranks in one group change."""
         core, coordinator = self._core, self._coordinator
         restarts: dict[int, str] = {}
-        reloads = []
+        reloads, distrusted_since = [], math.inf
         for finding in findings:
             if finding.record.state in MEMBER_STATES:  # other ranks have not contributed to any step
                 core.cache_generation += 1
+                core.distrusted_since = distrusted_since = min(distrusted_since, finding.last_good_at or 0.0)
                 core.steps.on_caches_dropped(core.epoch)
             action, others = self._record(finding)
             if action is Repair.RELOAD:

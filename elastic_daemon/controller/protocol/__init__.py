@@ -31,6 +31,7 @@ from elastic_daemon.controller.protocol.actions import (
     TransferKv,
 )
 from elastic_daemon.controller.protocol.base import (
+    DRAFT_PREFIX,
     AutoscaleSnapshot,
     ControllerSnapshot,
     CorruptionCause,
@@ -41,6 +42,7 @@ from elastic_daemon.controller.protocol.base import (
     RankSnapshot,
     StepSpans,
     Tokens,
+    WeightFile,
 )
 from elastic_daemon.controller.protocol.events import (
     AutomationSwitched,
@@ -108,6 +110,7 @@ from elastic_daemon.controller.protocol.reports import (
 )
 
 __all__ = [
+    "DRAFT_PREFIX",
     "Action",
     "AutomationSwitched",
     "AutoscaleReport",
@@ -206,4 +209,5 @@ __all__ = [
     "TransferKv",
     "VerdictKind",
     "WatchdogEvent",
+    "WeightFile",
 ]

@@ -6,7 +6,7 @@ from typing import Any
 
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.placement import Placement, SlotLoad
-from elastic_daemon.controller.protocol.base import ControllerSnapshot, Identity, StepSpans, Tokens
+from elastic_daemon.controller.protocol.base import ControllerSnapshot, Identity, StepSpans, Tokens, WeightFile
 from elastic_daemon.controller.protocol.reports import OperationReport, RecoveryReport
 
 
@@ -27,6 +27,7 @@ class StartRank:
     slots: int
     gpus: tuple[str, ...] = ()  # one UUID per TP shard; empty if the GPUs are unknown
     is_light: bool = False  # it may read only a few experts, because its peers can send the rest
+    weights: tuple[WeightFile, ...] = field(default=(), repr=False)  # that the group serves, once that is known
 
     @property
     def gpu(self) -> str | None:
@@ -159,6 +160,8 @@ class MembershipSnapshot:
     pool_nodes: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
     """By incarnation, the nodes whose KV pool has its blocks, starting with its own. Empty without the pool."""
     cache_generation: int = 0  # increases when corruption is found, which invalidates all cached KV blocks
+    distrusted_since: float = 0.0  # the Unix time from which that corruption may have changed tokens
+    weights: str = ""  # the digest of the served weights, once the first group has formed
 
     @property
     def serving(self) -> bool:

@@ -18,6 +18,20 @@ class Layout:
     shared_state: str = ""  # a digest of what the MoE layers keep outside their slots, and of the weight layout
 
 
+DRAFT_PREFIX = "draft/"
+
+
+@dataclass(frozen=True)
+class WeightFile:
+    """The whole contents of a safetensors file. The name of a draft model's begins with `DRAFT_PREFIX`."""
+
+    name: str
+    digest: str
+    tensors: bytes = field(default=b"", compare=False, repr=False)  # a compressed line for each, with its digest
+    stamp: str = field(default="", compare=False)  # of the copy that was read; any write changes it
+    inode: int = field(default=0, compare=False)
+
+
 @dataclass(frozen=True)
 class RankSnapshot:
     """A rank whose process was alive when the snapshot was saved."""
@@ -91,3 +105,6 @@ class ControllerSnapshot:
     cache_generation: int = 0
     incidents: tuple[Incident, ...] = ()
     doubted_steps: StepSpans = ()
+    distrusted_since: float = 0.0  # see `MembershipSnapshot`
+    weights: str = ""  # the digest of the first group's weight files
+    shared_states: tuple[str, ...] = ()  # see `Layout`: of the ranks that were admitted last

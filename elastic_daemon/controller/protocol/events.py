@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from elastic_daemon.controller.placement import Placement
-from elastic_daemon.controller.protocol.base import ExpertMap, Identity, Layout, Tokens
+from elastic_daemon.controller.protocol.base import ExpertMap, Identity, Layout, Tokens, WeightFile
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,8 @@ class RankReady:
     `layout` identifies its token format and weight layout, and is None if one process always holds all experts.
     `integrity_error` is why its integrity checks failed their self-test; it then never sends `RankChecked`.
     `is_light` means that it has read only a few experts. It has read `checkpoint_bytes` in all, and `seconds` has the
-    duration of each phase of its start.
+    duration of each phase of its start. `weights` are the files of its checkpoint, and `audits` the results of each
+    shard's first arithmetic audit.
     """
 
     rank: int
@@ -48,6 +49,8 @@ class RankReady:
     is_light: bool = False
     checkpoint_bytes: int = 0
     seconds: Mapping[str, float] = field(default_factory=dict)
+    weights: tuple[WeightFile, ...] = ()
+    audits: tuple[tuple[float, ...], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -252,7 +255,7 @@ class RankCorrupted:
     It applies in any epoch. `serial` counts the incarnation's findings, so a repeated message is not a second fault.
     `shard` is the first damaged TP shard, and `tensors` names up to 8 damaged tensors. `slots` lists all damaged expert
     slots as (layer, slot), and `dense` is true if anything else is damaged. `last_good_at` is the Unix time at which
-    all of these were last seen intact.
+    all of these were last seen intact, and `sent_at` the present time on the same clock, if known.
     """
 
     rank: int
@@ -264,6 +267,7 @@ class RankCorrupted:
     slots: tuple[tuple[int, int], ...]
     dense: bool
     last_good_at: float
+    sent_at: float | None = None
 
 
 @dataclass(frozen=True)

@@ -74,8 +74,11 @@ class RecoveryCoordinator:
     # Adding ranks
 
     def on_ready(self, event: p.RankReady, record: RankRecord) -> None:
+        difference = self._core.weights.check(record.rank, event.weights, self._capacity.gpus.rank_node(record.rank))
         if record.state is not RankState.STARTING:
-            return  # a duplicate
+            return  # repeated for a new supervisor
+        if difference:
+            return self._exclude_for_weights({record.rank: difference})
         if self._experts.layers is None:
             self._experts.layers = event.layers
         if error := self._experts.check_expert_map(event.expert_map):
@@ -87,6 +90,7 @@ class RecoveryCoordinator:
             return self.exclude_ranks(mismatches, kill=True, dump_stacks=False)
         if event.is_light and not self._experts.shares_state(record.rank, others):
             return self.exclude_ranks({record.rank: UNCONFIRMED_LIGHT_START}, kill=True, dump_stacks=False)
+        self._experts.remember_states([*others, record.rank])
         self._experts.expert_maps[record.rank] = event.expert_map
         self._experts.damaged.pop(record.rank, None)  # of an earlier incarnation
         self._capacity.on_standby(record, event)
@@ -100,6 +104,9 @@ class RecoveryCoordinator:
         if core.policy.can_hold_experts(len(standby)) and (overdue or not pending):
             if mismatches := self._experts.find_layout_mismatches([record.rank for record in standby]):
                 self.exclude_ranks(mismatches, kill=True, dump_stacks=False)
+                return self.form_initial_group()
+            if differences := core.weights.elect({r.rank: capacity.gpus.rank_node(r.rank) for r in standby}):
+                self._exclude_for_weights(differences)
                 return self.form_initial_group()
             core.deadlines.disarm(Deadline.START)
             if not capacity.may_restore:  # from now on, only an operator starts ranks
@@ -115,6 +122,14 @@ class RecoveryCoordinator:
             missing = sorted(capacity.wanted - {record.rank for record in standby})
             reasons = {rank: capacity.start_failure_reason(rank) for rank in missing}
             self._shutdown.exit(EXIT_START_FAILED, _summarize_failures(reasons))
+
+    def _exclude_for_weights(self, reasons: Mapping[int, str]) -> None:
+        """The ranks are restarted with a backoff, so they join once the file has been replaced."""
+        for rank, reason in reasons.items():
+            host = self._capacity.gpus.rank_node(rank) or "localhost"
+            self._core.record_event("weights_differ", rank=rank, host=host, reason=reason)
+            self._capacity.gpus.prefer_other_nodes(rank)
+        self.exclude_ranks(reasons, kill=True, dump_stacks=False)
 
     def admit_standby_ranks(self) -> None:
         """Regroup with the ranks on standby, in a new epoch."""

@@ -72,6 +72,7 @@ class Failover:
             self._replacer.evicted_for,
             self._autoscaler.snapshot(),
             self._core.cache_generation,
+            self._core.weights.digest,
             self._core.steps.revision,
             capacity.incidents.incidents,
         )
@@ -109,6 +110,9 @@ class Failover:
             cache_generation=core.cache_generation,
             incidents=capacity.incidents.incidents,
             doubted_steps=core.steps.doubted,
+            distrusted_since=core.distrusted_since,
+            weights=core.weights.digest,
+            shared_states=self._experts.shared_states,
         )
 
     def _build_rank_snapshot(self, record: RankRecord) -> p.RankSnapshot:
@@ -136,6 +140,8 @@ class Failover:
         ranks.restore_counters(snapshot.epoch, snapshot.incarnation)
         core.cache_generation, capacity.incidents.incidents = snapshot.cache_generation, snapshot.incidents
         core.steps.doubted = snapshot.doubted_steps if core.policy.integrity_checks else ()
+        core.distrusted_since, core.weights.digest = snapshot.distrusted_since, snapshot.weights
+        self._experts.shared_states = snapshot.shared_states
         self._autoscaler.restore(snapshot.autoscale)
         if snapshot.ended is not None:
             return self._shutdown.exit(*snapshot.ended)

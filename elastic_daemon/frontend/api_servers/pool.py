@@ -301,11 +301,11 @@ class ApiServerPool:
         self._client.abort_nowait(list(requests))
 
     async def _add_request(self, process: ApiServerHandle, request: EngineCoreRequest) -> None:
-        request_id, reason = request.request_id, None
+        request_id, reason, status = request.request_id, None, HTTPStatus.SERVICE_UNAVAILABLE
         try:
             await self._client.add_request_async(request)
         except NotServedError as error:
-            reason = error.reason
+            reason, status = error.reason, error.http_status
         except (GracefulHTTPError, ValueError) as error:
             reason = str(error)
         except Exception as error:  # the client is in another process, and would wait forever
@@ -314,7 +314,7 @@ class ApiServerPool:
         self._add_tasks.pop(request_id, None)
         if reason is not None:
             self._process_by_request.pop(request_id, None)
-            process.send_message(FailRequests(0, (request_id,), reason))
+            process.send_message(FailRequests(0, (request_id,), reason, status))
 
     async def _forward_outputs_loop(self) -> None:
         """Forward outputs to their API servers, batching all available steps into one packet per server.

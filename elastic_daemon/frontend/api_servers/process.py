@@ -37,8 +37,6 @@ from elastic_daemon.frontend.engine.remote_client import ApiServerEngineClient
 from elastic_daemon.frontend.http_server import ApiServer, tune_runtime
 from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.requests.admission import SharedRequestCounts
-from elastic_daemon.frontend.sandbox.offload import start_sandboxes
-from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.node.processes.startup import enable_stack_dumps
 from elastic_daemon.telemetry.exposition import MetricFamily, SampleNameCache, format_families
 from elastic_daemon.telemetry.logs import configure_logging
@@ -58,10 +56,10 @@ class ApiServerProcess:
         fork_request: ForkFrontend,
         sockets: ApiServerSockets,
         shared_counts: SharedRequestCounts,
-        sandboxes: SandboxPool,
+        sandbox_launcher: socket.socket,
     ) -> None:
         self._deployment, self._fork_request = deployment, fork_request
-        self._sockets, self._shared_counts, self._sandboxes = sockets, shared_counts, sandboxes
+        self._sockets, self._shared_counts, self._sandbox_launcher = sockets, shared_counts, sandbox_launcher
         self._connections_received = 0
         self._call_ids = itertools.count(1)
         self._pending_calls: dict[int, asyncio.Future[tuple[MetricFamily, ...]]] = {}
@@ -79,7 +77,9 @@ class ApiServerProcess:
         self._client = ApiServerEngineClient(
             self._deployment.config, request.settings.hold_timeout_s, self._shared_counts, self._writer.write
         )
-        api = self._api = ApiServer(self._deployment, request, self._client, self._sandboxes, self._fetch_all_metrics)
+        api = self._api = ApiServer(
+            self._deployment, request, self._client, self._sandbox_launcher, self._fetch_all_metrics
+        )
         await api.prepare()
         async with asyncio.TaskGroup() as tasks:
             serving = tasks.create_task(api.serve())
@@ -186,10 +186,13 @@ class ApiServerProcess:
 
 
 def run_api_server(
-    deployment: Deployment, fork_request: ForkFrontend, sockets: ApiServerSockets, shared_counts: SharedRequestCounts
+    deployment: Deployment,
+    fork_request: ForkFrontend,
+    sockets: ApiServerSockets,
+    shared_counts: SharedRequestCounts,
+    sandbox_launcher: socket.socket,
 ) -> None:
     """Run an API server in a fresh fork of a zygote, until the front end stops it."""
     configure_logging(fork_request.settings.log_level)
     enable_stack_dumps()
-    sandboxes = start_sandboxes(deployment, fork_request.settings, sockets)
-    uvloop.run(ApiServerProcess(deployment, fork_request, sockets, shared_counts, sandboxes).run())
+    uvloop.run(ApiServerProcess(deployment, fork_request, sockets, shared_counts, sandbox_launcher).run())

@@ -6,25 +6,30 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from http import HTTPStatus
 
 import structlog
 from msgspec.structs import replace
 from vllm.config import VllmConfig
+from vllm.sampling_params import RequestOutputKind
 from vllm.utils import length_from_prompt_token_ids_or_embeds
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType, FinishReason
 from vllm.v1.metrics.stats import SchedulerStats
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.frontend.engine.base_client import decode_ready_response
+from elastic_daemon.frontend.engine.request_digest import digest_request
 from elastic_daemon.frontend.engine.request_prefix import make_prefix_keys
 from elastic_daemon.frontend.engine.zmq_client import ZmqEngineClient
 from elastic_daemon.frontend.load_metrics import GroupLoad
-from elastic_daemon.frontend.requests.availability import describe_send_failure
+from elastic_daemon.frontend.requests import distrust
+from elastic_daemon.frontend.requests.availability import NotServedError, describe_send_failure
 from elastic_daemon.frontend.requests.disaggregated import RemotePrefillGuard
 from elastic_daemon.frontend.requests.ledger import Ledger, MigrationSummary
 from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry
 from elastic_daemon.frontend.requests.load_sampler import LoadSampler
 from elastic_daemon.frontend.requests.non_finite import NonFiniteRetries
+from elastic_daemon.frontend.requests.poison import MAX_CRASHES, MAX_DEATHS, REMEMBERED_S, CrashMemory
 from elastic_daemon.frontend.requests.rebalance import (
     MAX_MOVES_PER_PASS,
     MAX_RESTORE_WAIT_S,
@@ -35,7 +40,7 @@ from elastic_daemon.frontend.requests.rebalance import (
     rebalance_waiting,
     update_drain,
 )
-from elastic_daemon.frontend.requests.recent_responses import RecentResponses
+from elastic_daemon.frontend.requests.recent_responses import RecentResponses, to_response_id
 from elastic_daemon.frontend.requests.routing import RankCapacity
 from elastic_daemon.frontend.requests.validation import wrap_seed
 from elastic_daemon.node.kv_pool.limits import MIN_TOKENS
@@ -43,12 +48,14 @@ from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, NO
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.multimodal import get_placeholder_token_ids
 from elastic_daemon.vllm_compat.kv_transfer.connectors import safe_lease_s, uses_remote_kv
+from elastic_daemon.vllm_compat.requests.request_group import get_group
 from elastic_daemon.vllm_compat.requests.resume_request import (
     get_rank_hint,
     get_resume_tokens,
     has_remote_blocks,
     make_resume_params,
     strip_prefill_results,
+    wants_prompt_logprobs,
     with_admission_epoch,
     without_cached_blocks,
     without_remote_blocks,
@@ -59,6 +66,7 @@ from elastic_daemon.wire.frontend_messages import ListResponses, Membership, Res
 log = structlog.get_logger(__name__)
 
 MAX_LISTED_RESPONSES = 100
+REPEATED_CULPRIT_REASON = f"the same request has crashed ranks within the last {REMEMBERED_S / 60:g} minutes"
 
 
 @dataclass(frozen=True)
@@ -80,15 +88,16 @@ class ElasticClient(ZmqEngineClient):
 
     def __init__(self, config: VllmConfig, input_address: str, output_address: str, hold_timeout_s: float) -> None:
         super().__init__(config, input_address, output_address, hold_timeout_s)
-        self.send_failures: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
-        """(request id, reason) of requests that could not be sent. Their clients wait until the consumer fails them."""
+        self.failures: asyncio.Queue[tuple[str, str, HTTPStatus]] = asyncio.Queue()
+        """(request id, reason, status) of requests that cannot go on, which the consumer must fail."""
+        self._crash_memory = CrashMemory()
         self._served_epoch = 0
         self._pending_migration = MigrationSummary(0, (), ())
         self._early_exits: dict[int, bool] = {}
         """Whether each rank crashed, for exits reported before the membership without that rank."""
         self._drain: DrainState | None = None
         self._num_moves = 0
-        self.ledger: Ledger[EngineCoreRequest] = Ledger(MIN_TOKENS, on_removed=self._remember_response)
+        self.ledger: Ledger[EngineCoreRequest] = Ledger(MIN_TOKENS, on_removed=self._remember_request)
         self._recent_responses = RecentResponses(time.time())
         self.non_finite = NonFiniteRetries(self.ledger, last_serial=time.monotonic_ns() // 1000)
         self._load_sampler = LoadSampler(self.ledger, lambda request: max(time.time() - request.arrival_time, 0.0))
@@ -131,9 +140,40 @@ class ElasticClient(ZmqEngineClient):
     def in_flight_by_rank(self) -> dict[int, int]:
         return {rank: self.ledger.count_owned(incarnation) for incarnation, rank in self._membership.ranks.items()}
 
-    def _remember_response(self, entry: LedgerEntry[EngineCoreRequest]) -> None:
-        if entry.output_token_ids:
+    def _remember_request(self, entry: LedgerEntry[EngineCoreRequest]) -> None:
+        if entry.output_token_ids or distrust.is_unconfirmed(entry):
             self._recent_responses.add(_get_external_id(entry), time.time())
+        if crashes := MAX_CRASHES if entry.suspicion.deaths >= MAX_DEATHS else entry.suspicion.crashes:
+            self._crash_memory.remember(digest_request(entry.request), crashes, time.monotonic())
+
+    def mark_progress(self) -> None:
+        distrust.mark_progress(self.ledger.entries, time.time())
+
+    @property
+    def unconfirmed(self) -> list[str]:
+        """The streams whose clients have tokens from a time of corruption."""
+        return [entry.request_id for entry in self.ledger.entries if distrust.is_unconfirmed(entry)]
+
+    def _on_corruption(self, since: float) -> None:
+        """Roll all requests back to `since`. API servers start those without a stream again, from the beginning."""
+        self.observer.on_attempts_end([entry.request_id for entry in self.ledger.attempts.values()], MOVED)
+        for owner, attempts in self.ledger.withdraw_all().items():
+            self._abort_in_background(attempts, owner)
+        ended = set(self._recent_responses.find(since, ())[0])
+        for entry in tuple(self.ledger.entries):
+            params = entry.request.sampling_params
+            if params is None or params.output_kind == RequestOutputKind.FINAL_ONLY:
+                self.ledger.remove(entry.request_id)
+                continue
+            # Equal tokens say nothing about a choice that has ended, or about logprobs.
+            has_ended_choice = get_group(params) is not None and to_response_id(_get_external_id(entry)) in ended
+            has_logprobs = params.num_logprobs is not None or wants_prompt_logprobs(params)
+            if (distrust.roll_back(entry, since) and has_logprobs) or has_ended_choice:
+                self._end_distrusted(entry)
+
+    def _end_distrusted(self, entry: LedgerEntry[EngineCoreRequest]) -> None:
+        self.failures.put_nowait((entry.request_id, distrust.REASON, HTTPStatus.INTERNAL_SERVER_ERROR))
+        self.abort_nowait([entry.request_id])
 
     def list_responses(self, query: ListResponses) -> ResponsesListed:
         """A running request counts even without a token, because one may be on its way here."""
@@ -159,6 +199,7 @@ class ElasticClient(ZmqEngineClient):
         if is_new_generation:
             self.ledger.caches.on_caches_dropped()
             self.non_finite.on_repair()
+            self._on_corruption(membership.distrusted_since)
         self.non_finite.repeat_check_request()  # the epoch or the supervisor may be new
         if not membership.serving:
             return MembershipResult(given_up=given_up, crash_culprits=culprits)
@@ -313,6 +354,8 @@ class ElasticClient(ZmqEngineClient):
         if self._remote_prefill is not None:
             self._remote_prefill.validate(request)
         prefix = make_prefix_keys(request) if self.vllm_config.cache_config.enable_prefix_caching else None
+        if (crashes := self._crash_memory.recall(lambda: digest_request(request), time.monotonic())) >= MAX_CRASHES:
+            raise NotServedError(REPEATED_CULPRIT_REASON, HTTPStatus.UNPROCESSABLE_ENTITY)
         await self._queue_until_serving(request.request_id)
         prompt_len = length_from_prompt_token_ids_or_embeds(request.prompt_token_ids, request.prompt_embeds)
         lora_id = 0 if request.lora_request is None else request.lora_request.lora_int_id
@@ -326,9 +369,10 @@ class ElasticClient(ZmqEngineClient):
             owner = self.ledger.loads.route(self._membership.target_ranks, *size, lora_id, prefix)
         priority = request.priority if self.vllm_config.scheduler_config.policy == "priority" else 0
         epoch = self._membership.epoch
-        self.ledger.admit(
+        entry = self.ledger.admit(
             request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch, output
         )
+        entry.suspicion.crashes = crashes
         self._trace_attempt(request.request_id, request, owner, len(output))
         await self._submit_attempt(request.request_id, request, owner)
 
@@ -370,7 +414,7 @@ class ElasticClient(ZmqEngineClient):
             await self._wake_engines(owner)
         except Exception as error:  # the request is already in the ledger, and later attempts have no caller
             log.error("request_not_added", request=request_id, exc_info=error)
-            self.send_failures.put_nowait((request_id, describe_send_failure(error)))
+            self.failures.put_nowait((request_id, describe_send_failure(error), HTTPStatus.SERVICE_UNAVAILABLE))
 
     async def abort_requests_async(self, request_ids: list[str]) -> None:
         for owner, attempt_ids in self._remove_requests(request_ids).items():
@@ -455,10 +499,23 @@ class ElasticClient(ZmqEngineClient):
         if output.finish_reason == FinishReason.ERROR and output.stop_reason == NON_FINITE_LOGITS:
             self._on_non_finite_logits(attempt_id, incarnation, now)
             return False
+        repeated: int | None = 0
+        if (
+            (active := ledger.attempts.get(attempt_id))
+            and active.owner == incarnation
+            and distrust.is_unconfirmed(active)
+        ):
+            if (repeated := distrust.confirm(active, tokens, finished)) is None:
+                self._end_distrusted(active)
+                return False
+            strip_prefill_results(output)
+            output.new_token_ids = tokens[repeated:]
         entry = ledger.record_tokens(attempt_id, incarnation, tokens, finished)
         if entry is None:
             if not finished and not ledger.is_attempt_active(attempt_id):
                 unknown_attempts.append(attempt_id)
+            return False
+        if repeated and not (output.new_token_ids or finished):
             return False
         if tokens:
             entry.last_token_time = now

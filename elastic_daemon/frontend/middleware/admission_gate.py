@@ -22,6 +22,7 @@ from elastic_daemon.frontend.middleware.json_body import (
     PARSED_BODY_KEY,
     JsonLimits,
     JsonScanner,
+    describe_context_overflow,
     parse_json,
 )
 from elastic_daemon.frontend.middleware.keep_alive import KeepAliveSender
@@ -178,13 +179,14 @@ class AdmissionGate:
 
     async def _read_body(self, body: Body, before_pause: Callable[[], Awaitable[None]] | None = None) -> None:
         """Reject a body that exceeds the JSON limits while it arrives, because parsing it would stall all clients."""
-        scanner = JsonScanner()
+        scanner, limits = JsonScanner(), self._options.json_limits
 
         def scan(chunk: bytes) -> int:
             scanner.feed(chunk)
-            if (violation := scanner.find_violation(self._options.json_limits)) is not None:
-                reason = f"the request body is too expensive to parse: {violation}; split it into several requests"
-                raise RejectedError(too_large(reason))
+            if scanner.max_depth > limits.depth:
+                raise RejectedError(too_large(f"lists and objects are nested more than {limits.depth} deep"))
+            if (violation := scanner.find_violation(limits)) is not None:
+                raise RejectedError(bad_request(describe_context_overflow(limits.context, violation)))
             return scanner.values
 
         await body.read(scan, before_pause)

@@ -7,7 +7,7 @@ from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import bad_request
-from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY, find_lone_surrogate
+from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY
 from elastic_daemon.frontend.requests.admission import count_engine_requests, count_prompts
 from elastic_daemon.frontend.requests.cost import (
     CURRENT_BUDGET,
@@ -30,9 +30,8 @@ class CostGate:
         prompts = count_prompts(scope[PARSED_BODY_KEY])
         choices = count_engine_requests(scope[PARSED_BODY_KEY]) // prompts
         copies = estimate_all_copies(scope[PARSED_BODY_KEY], scope["headers"], prompts, choices)
-        excess = find_excess_cost(scope[PARSED_BODY_KEY], scope["headers"], copies)
-        if (problem := excess or find_lone_surrogate(scope[PARSED_BODY_KEY])) is not None:
-            return await bad_request(problem)(scope, receive, send)
+        if (excess := find_excess_cost(scope[PARSED_BODY_KEY], scope["headers"], copies)) is not None:
+            return await bad_request(excess)(scope, receive, send)
         budget = RequestBudget(prompts, choices)
         budget.charge(sum(size for _, size in copies))  # a response can repeat them too
         budget.keeps_streamed_outputs = scope["path"].endswith("/responses")

@@ -14,6 +14,7 @@ from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, Gat
 from elastic_daemon.frontend.middleware.cost_gate import CostGate
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parsed_body
+from elastic_daemon.frontend.middleware.trust_gate import TrustGate
 from elastic_daemon.frontend.openai_app import fail_requests
 from elastic_daemon.frontend.requests.admission import DISPLACED_REASON, AdmissionLimits
 from elastic_daemon.frontend.requests.availability import NotServedError
@@ -48,7 +49,7 @@ class Gates:
         openai_app.state.args = Namespace(**vars(args) | {"sse_keep_alive_interval": 0})  # the gate sends them
         reuse_parsed_body(openai_app, partial(validate_in_sandbox, sandboxes))
         self._admission_gate = AdmissionGate(
-            CostGate(openai_app),
+            TrustGate(CostGate(openai_app), lambda: client.membership.cache_generation),
             self._queue,
             _admission_limits(settings),
             HoldGate(self._wait_until_serving, client.availability.is_serving),

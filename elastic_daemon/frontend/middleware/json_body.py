@@ -24,8 +24,8 @@ PARSED_BODY_KEY = "elastic.json"
 """The ASGI scope key of the parsed body."""
 
 MAX_DEPTH = 128
-MAX_STRINGS = 1 << 18
-MAX_CONTAINERS = 1 << 15
+MAX_STRINGS = 1 << 19
+MAX_CONTAINERS = 1 << 17
 MAX_VALUES = 1 << 21
 MAX_WIDE_TEXT_BYTES = 16 << 20
 """For strings that are not all ASCII. One such character can make every character of a string take four bytes."""
@@ -37,6 +37,9 @@ IS_LARGE_BODY: ContextVar[bool] = ContextVar("IS_LARGE_BODY", default=False)
 """Whether the current request exceeds one of those sizes, so that a sandbox must process it."""
 
 _WIDE_ESCAPE = re.compile(rb"\\u0?[1-9a-fA-F]")  # some encoders escape ASCII characters of base64
+_LONE_SURROGATE_ESCAPE = re.compile(
+    r"\\ud(?:[89ab][0-9a-f]{2}(?!\\ud[c-f])|(?<!\\ud[89ab]..\\ud)[c-f][0-9a-f]{2})", re.IGNORECASE
+)
 _BRACKETS = b"[]{}"
 _NON_BRACKETS = bytes(set(range(256)) - set(_BRACKETS))
 _DEPTH_DELTA: Final[Mapping[int, int]] = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
@@ -51,12 +54,17 @@ class JsonLimits:
     containers: int = MAX_CONTAINERS
     depth: int = MAX_DEPTH
     wide_text_bytes: int = MAX_WIDE_TEXT_BYTES
+    context: int = 0
 
     @classmethod
     def for_model_len(cls, max_model_len: int) -> JsonLimits:
-        """A prompt that fits the context cannot be split into several requests."""
+        """Return limits that no prompt within the context exceeds. Each list or object takes at least two tokens."""
         return cls(
-            values=max(MAX_VALUES, 2 * max_model_len), wide_text_bytes=max(MAX_WIDE_TEXT_BYTES, 16 * max_model_len)
+            values=max(MAX_VALUES, 2 * max_model_len),
+            strings=max(MAX_STRINGS, 2 * max_model_len),
+            containers=max(MAX_CONTAINERS, max_model_len // 2),
+            wide_text_bytes=max(MAX_WIDE_TEXT_BYTES, 16 * max_model_len),
+            context=max_model_len,
         )
 
 
@@ -141,10 +149,8 @@ class JsonScanner:
         return self.size > LARGE_BODY_BYTES or self.values > LARGE_BODY_VALUES
 
     def find_violation(self, limits: JsonLimits) -> str | None:
-        """Describe the limit that the body exceeds so far, or return None."""
+        """Describe the limit on its size that the body exceeds so far, or return None."""
         strings, values = self.quotes // 2, self.values
-        if self.max_depth > limits.depth:
-            return f"lists and objects are nested more than {limits.depth} deep"
         if self.containers > limits.containers:
             return f"it has more than {limits.containers} lists and objects"
         if self.wide_text.size > limits.wide_text_bytes:
@@ -154,24 +160,28 @@ class JsonScanner:
         return f"it has more than {limits.values} values" if values > limits.values else None
 
 
+def describe_context_overflow(context: int, evidence: str) -> str:
+    """Begin as vLLM's error does, on which agents compact their history."""
+    return (
+        f"This model's maximum context length is {context} tokens. However, your request is longer: {evidence}. "
+        "Please reduce the length of the input prompt."
+    )
+
+
 def parse_json(body: bytes) -> Any:
-    """Parse like `json.loads`, in a fifth of the time. Raise ValueError or RecursionError."""
+    """Parse like `json.loads`, in a fifth of the time. Raise ValueError or RecursionError.
+
+    Half of a surrogate pair, which remains when an agent cuts an emoji, becomes U+FFFD.
+    """
     try:
         return msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError):  # msgspec is stricter: it rejects NaN and a BOM, for example
-        return json.loads(body)
+        text = body.decode(json.detect_encoding(body), "surrogatepass").replace("\\\\", r"\u005c")
+        return json.loads(replace_surrogates(_LONE_SURROGATE_ESCAPE.sub("\ufffd", text)))
 
 
-def find_lone_surrogate(content: Mapping[str, Any]) -> str | None:
-    """Describe a parameter that is not valid Unicode, on which vLLM would fail after the response has started.
-
-    Prompts are skipped, because they are large and vLLM processes them before it responds.
-    """
-    try:
-        msgspec.json.encode({name: content[name] for name in content.keys() - {"prompt", "messages", "input"}})
-    except UnicodeEncodeError as error:
-        return f"a parameter contains {error.object[error.start]!a}, which is half of a surrogate pair"
-    return None
+def replace_surrogates(text: str) -> str:
+    return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
 def reuse_parsed_body(app: FastAPI, validate_large: Callable[[APIRoute, Request], Awaitable[Any]]) -> None:

@@ -11,6 +11,9 @@ from elastic_daemon.api.auth import get_authorization
 
 _CURRENT_KEY: ContextVar[bytes | None] = ContextVar("CURRENT_KEY", default=None)
 
+CURRENT_CLIENT: ContextVar[tuple[bytes | None, str | None]] = ContextVar("CURRENT_CLIENT", default=(None, None))
+"""Tells clients apart as far as possible: by their key, or without keys by their address."""
+
 
 class KeyIsolation:
     """ASGI middleware behind authentication, which records the key of each request."""
@@ -23,6 +26,7 @@ class KeyIsolation:
         if scope["type"] == "http" and self._requires_key():
             key = (get_authorization(Headers(scope=scope)) or "").partition(" ")[2].encode()
         _CURRENT_KEY.set(key)
+        CURRENT_CLIENT.set((key, peer[0] if key is None and (peer := scope.get("client")) else None))
         await self._app(scope, receive, send)
 
 

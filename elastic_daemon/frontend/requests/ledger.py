@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count
 
-from elastic_daemon.frontend.requests import poison
+from elastic_daemon.frontend.requests import distrust, poison
 from elastic_daemon.frontend.requests.cache_tracker import CacheTracker
 from elastic_daemon.frontend.requests.ledger_entry import CachedBlocks, LedgerEntry, LoadShare
 from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
@@ -107,7 +107,7 @@ class Ledger[R]:
         prefix: PrefixKeys | None = None,
         epoch: int = 0,
         output_token_ids: Sequence[int] = (),
-    ) -> None:
+    ) -> LedgerEntry[R]:
         """Add a request, whose client may already have `output_token_ids`. Raise ValueError if its id is in flight."""
         if request_id in self._entries or request_id in self.attempts:
             raise ValueError(f"request {request_id} is already in flight")
@@ -119,12 +119,14 @@ class Ledger[R]:
         entry.num_resumed_tokens = len(output_token_ids)
         if output_token_ids:
             entry.moved_from = EARLIER_FRONTEND
+            distrust.mark_progress([entry], -math.inf)  # this group has not computed them
         if prefix is not None:
             prefix.output = entry.output_token_ids
         self.queues.mark_scheduled(owner)
         self._assign(entry, owner)
         if self.loads[owner].waiting:
             self.queues.enqueue(entry, owner)
+        return entry
 
     def _assign(self, entry: LedgerEntry[R], owner: int) -> None:
         entry.owner = owner
@@ -164,8 +166,9 @@ class Ledger[R]:
             self.queues.on_token(entry, incarnation)
             entry.cache.is_restoring = False
         has_tokens = bool(tokens)
-        entry.fast_path = poison.record_output(entry, has_tokens) and has_tokens
+        entry.fast_path = poison.record_output(entry, has_tokens) and has_tokens and not distrust.is_unconfirmed(entry)
         if finished:
+            entry.suspicion.crashes = 0
             self.remove(entry.request_id)
         return entry
 
@@ -220,6 +223,15 @@ class Ledger[R]:
             entry.moved_from = incarnation
             self._orphan(entry)
         return tuple(entry.attempt_id for entry in withdrawn)
+
+    def withdraw_all(self) -> dict[int, list[str]]:
+        """Orphan all requests, so that outputs on their way are dropped. Return the attempt ids to abort, by owner."""
+        attempts: dict[int, list[str]] = {}
+        for entry in self.entries:
+            if entry.owner is not None:
+                attempts.setdefault(entry.owner, []).append(entry.attempt_id)
+                self._orphan(entry, evicted=True)
+        return attempts
 
     def _orphan(self, entry: LedgerEntry[R], *, evicted: bool = False) -> None:
         assert entry.owner is not None

@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
 
-"""The engine's request type, which the ledger only stores for later attempts."""
-
 TOKENS_TO_CLEAR_STRIKE = 16
 """An overflow repeats at about the same position. Non-finite logits this many tokens later have another cause."""
 
@@ -56,6 +54,15 @@ class Strike(NamedTuple):
 
 
 @dataclass(slots=True)
+class Trust:
+    """When a request got its tokens, and which of them must be computed again (`distrust.py`)."""
+
+    times: array[float] = field(default_factory=lambda: array("d"))
+    counts: array[int] = field(default_factory=lambda: array("i"))  # of its output tokens at these times
+    unconfirmed: array[int] | None = None  # the client has these after `output_token_ids`
+
+
+@dataclass(slots=True)
 class LedgerEntry[R]:
     """One request in flight."""
 
@@ -70,6 +77,7 @@ class LedgerEntry[R]:
     load: LoadShare
     cache: CachedBlocks
     suspicion: Suspicion = field(default_factory=Suspicion)
+    trust: Trust | None = None  # most requests end before they need one
     strike: Strike | None = None
     output_token_ids: array[int] = field(default_factory=lambda: array("i"))
     """Not a list: up to 100 million tokens in total would take gigabytes, and seconds per garbage collection."""

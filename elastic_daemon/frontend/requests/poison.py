@@ -2,12 +2,12 @@
 
 After a crash, all of the rank's requests are suspects until they get tokens elsewhere. Only a few suspects run on each
 rank at a time, so that further crashes isolate the culprit, which is given up. An external kill or a GPU failure
-creates no suspects.
+creates no suspects. Clients and routers repeat a failed request, so its crashes are remembered for a while.
 """
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry
@@ -24,6 +24,29 @@ TOKENS_TO_CLEAR_SUSPICION = 2
 
 ISOLATION_ROUNDS = 4
 """Each rank runs just enough suspects at once to try all of them in this many rounds."""
+
+
+REMEMBERED_S = 600.0
+MAX_REMEMBERED = 4096
+
+
+class CrashMemory:
+    """The crashes of requests that have ended as suspects or culprits, by a digest of what ranks compute for them."""
+
+    def __init__(self) -> None:
+        self._crashes: dict[bytes, tuple[int, float]] = {}  # with the time, oldest first
+
+    def remember(self, digest: bytes, crashes: int, now: float) -> None:
+        self._crashes.pop(digest, None)
+        self._crashes[digest] = crashes, now
+        if len(self._crashes) > MAX_REMEMBERED:
+            del self._crashes[next(iter(self._crashes))]
+
+    def recall(self, get_digest: Callable[[], bytes], now: float) -> int:
+        """Return a request's earlier crashes. Usually nothing is remembered, and no digest is needed."""
+        while self._crashes and self._crashes[oldest := next(iter(self._crashes))][1] < now - REMEMBERED_S:
+            del self._crashes[oldest]
+        return self._crashes.get(get_digest(), (0, now))[0] if self._crashes else 0
 
 
 def record_death(entry: LedgerEntry[Any]) -> bool:

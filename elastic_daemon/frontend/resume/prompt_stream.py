@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 from vllm.config import ModelConfig
 from vllm.outputs import CompletionOutput, RequestOutput
 from vllm.renderers.inputs.preprocess import extract_prompt_components
+from vllm.utils import length_from_prompt_token_ids_or_embeds
 from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.output_processor import RequestState
 
@@ -149,6 +150,10 @@ class PromptStream:
         if choice.token_ids:
             if not 0 <= min(choice.token_ids) <= max(choice.token_ids) < self._model.get_vocab_size():
                 self._fail("the journal has tokens that the model lacks")
+            prompt_len = length_from_prompt_token_ids_or_embeds(request.prompt_token_ids, request.prompt_embeds)
+            room = self._model.max_model_len - prompt_len
+            if len(choice.token_ids) >= min(room, request.sampling_params.max_tokens or room):
+                self._fail("the response is already longer than this daemon allows")
             params = make_resume_params(request.sampling_params, choice.token_ids)
             request.sampling_params = with_rank_hint(params, choice.last_rank.rank)
         self._client.last_ranks[request.request_id] = choice.last_rank

@@ -37,16 +37,12 @@ class TunnelMiddleware:
         self,
         app: ASGIApp,
         key: str | None,
-        weights: str,
+        get_weights: Callable[[], str],
         get_state: Callable[[], ServerState],
         has_room: Callable[[], bool],
     ) -> None:
-        self._app, self._key, self._weights = app, None if key is None else key.encode(), weights
+        self._app, self._key, self._get_weights = app, None if key is None else key.encode(), get_weights
         self._get_state, self._has_room = get_state, has_room
-        self._headers = [
-            (b"content-type", wire.CONTENT_TYPE.encode()),
-            (wire.WEIGHTS_HEADER.encode(), weights.encode()),
-        ]
         self._tunnels: set[_Tunnel] = set()
         self._tasks = BackgroundTasks(lambda _: None)
         self._is_ticking = False
@@ -63,7 +59,7 @@ class TunnelMiddleware:
         if not from_node and not hmac.compare_digest(key, self._key or b""):
             response: Response = error_response(403, "ForbiddenError", "this daemon has another gateway key")
         elif scope["method"] == "GET" and scope["path"] == wire.STATUS_PATH:
-            status = ServerStatus(get_state(), self._weights, self._has_room())
+            status = ServerStatus(get_state(), self._get_weights(), self._has_room())
             response = Response(msgspec.json.encode(status), media_type=wire.CONTENT_TYPE)
         else:
             journal_bytes = int(headers.get(_JOURNAL_BYTES_HEADER, 0))
@@ -76,7 +72,9 @@ class TunnelMiddleware:
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send, tunnel: _Tunnel, journal_bytes: int) -> None:
         # This tells the gateway that the request has arrived, and so may be to blame if this server dies.
-        await send({"type": "http.response.start", "status": 200, "headers": self._headers})
+        weights = self._get_weights()
+        headers = [(b"content-type", wire.CONTENT_TYPE.encode()), (wire.WEIGHTS_HEADER.encode(), weights.encode())]
+        await send({"type": "http.response.start", "status": 200, "headers": headers})
         if (state := tunnel.get_state()) is not ServerState.READY:
             return await tunnel.end(Frame.RETRY, f"it is {state.label}")
         self._tunnels.add(tunnel)
@@ -85,7 +83,7 @@ class TunnelMiddleware:
             self._tasks.spawn(self._send_states())
         try:
             recorded, receive = await _read_journal(receive, journal_bytes)
-            tunnel.journal = journal = Journal(self._weights, recorded)
+            tunnel.journal = journal = Journal(weights, recorded)
             CURRENT_JOURNAL.set(journal)
             CURRENT_IDS.set(journal.ids)
             IS_RESUMED.set(bool(recorded))

@@ -161,7 +161,7 @@ def suppress_for_sandbox() -> Iterator[None]:
 
 
 def forbid_grammar_parsing() -> None:
-    """Call this in an API server, after its sandbox zygote has been forked."""
+    """Call this in an API server."""
 
     def refuse(*_: Any, **__: Any) -> NoReturn:
         if _CAN_RETRY_IN_SANDBOX.get():

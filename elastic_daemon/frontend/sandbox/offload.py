@@ -10,7 +10,7 @@ import os
 import secrets
 import socket
 from argparse import Namespace
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cache, partial
 from typing import Any
 
@@ -37,10 +37,11 @@ from elastic_daemon.frontend.sandbox.grammars import (
     suppress_for_sandbox,
 )
 from elastic_daemon.frontend.sandbox.jobs import SandboxLimits
-from elastic_daemon.frontend.sandbox.long_text import cut_text_before_tokenizing
+from elastic_daemon.frontend.sandbox.long_text import prepare_text_for_tokenizing
 from elastic_daemon.frontend.sandbox.pool import MAX_SANDBOXES, SandboxPool
 from elastic_daemon.frontend.sandbox.request_jobs import run_for_request
-from elastic_daemon.frontend.sandbox.zygote import start_zygote
+from elastic_daemon.frontend.sandbox.zygote import run_zygote
+from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.config import multimodal
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire.frontend_messages import FrontendSettings
@@ -65,19 +66,23 @@ def get_sandbox_limits(settings: FrontendSettings, config: VllmConfig) -> Sandbo
     return SandboxLimits(settings.max_request_cpu_s, settings.max_request_memory_bytes or default)
 
 
-def start_sandboxes(
-    deployment: Deployment, settings: FrontendSettings, inherited: Iterable[socket.socket] = ()
-) -> SandboxPool:
-    """Call this before any thread starts. The sandboxes close the `inherited` sockets."""
+def patch_request_handling(deployment: Deployment, settings: FrontendSettings) -> None:
+    """Apply the patches that an API server and its sandboxes both need."""
     defer_structural_tag_validation()
+    prepare_text_for_tokenizing()
     if settings.serves_gateways:
         install_stable_ids()
     restrict_media_urls(deployment.config.model_config.allowed_media_domains or ())
     multimodal.ignore_media_uuids()
+
+
+def run_sandbox_zygote(deployment: Deployment, settings: FrontendSettings, requests: socket.socket) -> None:
+    """Run a sandbox zygote in a fresh fork of the node's zygote."""
+    configure_logging(settings.log_level)
+    patch_request_handling(deployment, settings)
     mm_config = deployment.config.model_config.multimodal_config
     cache_gib = mm_config.mm_processor_cache_gb / MAX_SANDBOXES if mm_config is not None else 0
-    zygote = start_zygote(partial(_make_state, deployment, cache_gib), int(cache_gib * 2**30), inherited)
-    return SandboxPool(zygote, get_sandbox_limits(settings, deployment.config))
+    run_zygote(requests, partial(_make_state, deployment, cache_gib), int(cache_gib * 2**30))
 
 
 def _make_state(deployment: Deployment, cache_gib: float) -> State:
@@ -92,7 +97,6 @@ def _make_state(deployment: Deployment, cache_gib: float) -> State:
     executor = state.online_renderer.renderer._executor
     executor.shutdown()
     executor.replace_inner()
-    cut_text_before_tokenizing()
     return state
 
 

@@ -5,13 +5,14 @@ from typing import Any
 
 from vllm.exceptions import VLLMValidationError
 
+from elastic_daemon.frontend.middleware.key_isolation import CURRENT_CLIENT
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.frontend.sandbox.pool import JobTooExpensiveError, SandboxPool, SandboxUnavailableError
 
 
 async def run_for_request(sandboxes: SandboxPool, activity: str, function: Callable[..., Any], *args: Any) -> Any:
     try:
-        return await sandboxes.run(activity, function, *args)
+        return await sandboxes.run(activity, function, *args, client=CURRENT_CLIENT.get())
     except JobTooExpensiveError as error:
         raise VLLMValidationError(str(error)) from None
     except SandboxUnavailableError as error:

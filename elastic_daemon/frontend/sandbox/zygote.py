@@ -1,6 +1,7 @@
 """The sandbox zygote, which forks sandboxes for one API server, because a process with threads cannot.
 
-Each sandbox comes with a status socket. The zygote sends its wait status there, and kills it if the other end closes.
+It sends its pid to the API server as a heartbeat. Each sandbox comes with a status socket. The zygote sends the
+sandbox's pid and later its wait status there, and kills it if the other end closes.
 """
 
 import contextlib
@@ -11,7 +12,7 @@ import selectors
 import signal
 import socket
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,28 +24,21 @@ from watchdog.system.linux import pidfd_open
 
 log = structlog.get_logger(__name__)
 
-WAIT_STATUS = struct.Struct("<i")
+NUMBER = struct.Struct("<i")
+HEARTBEAT_INTERVAL_S = 1.0
 
 
-def start_zygote(
-    make_state: Callable[[], Any], cache_bytes: int = 0, inherited: Iterable[socket.socket] = ()
-) -> socket.socket:
-    """Fork the zygote, and return the socket for its requests. Call this before any thread starts.
+def run_zygote(requests: socket.socket, make_state: Callable[[], Any], cache_bytes: int = 0) -> None:
+    """Serve an API server until it closes `requests`. Call this in a process without threads.
 
     `make_state` builds what all jobs share, and must leave no threads. Its caches may grow to `cache_bytes` in each
-    sandbox. The zygote closes the `inherited` sockets.
+    sandbox.
     """
-    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-
-    def run() -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a draining API server still needs its sandboxes
-        state = make_state()
-        gc.freeze()
-        _Zygote(theirs, state, cache_bytes).run()
-
-    with theirs:
-        fork("sandbox zygote", run, close=(ours, *inherited))
-    return ours
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a draining API server still needs its sandboxes
+    state = make_state()
+    gc.freeze()
+    with contextlib.suppress(ConnectionError):
+        _Zygote(requests, state, cache_bytes).run()
 
 
 @dataclass(frozen=True)
@@ -60,9 +54,12 @@ class _Zygote:
         self._selector.register(requests, selectors.EVENT_READ)
 
     def run(self) -> None:
-        """Serve until the API server closes its socket."""
         while True:
-            key, _ = self._selector.select()[0]  # handling one event can make the next one stale
+            with contextlib.suppress(BlockingIOError):
+                self._requests.send(NUMBER.pack(os.getpid()), socket.MSG_DONTWAIT)
+            if not (events := self._selector.select(HEARTBEAT_INTERVAL_S)):
+                continue
+            key, _ = events[0]  # handling one event can make the next one stale
             if key.fileobj is self._requests:
                 data, fds, _, _ = socket.recv_fds(self._requests, 1, 2, socket.MSG_CMSG_CLOEXEC)
                 if not data:
@@ -88,6 +85,8 @@ class _Zygote:
                 return
             jobs.close()
             to_close.pop_all()
+        with contextlib.suppress(ConnectionError):
+            status.send(NUMBER.pack(pid))
         for source in (status, pidfd_open(pid)):
             self._selector.register(source, selectors.EVENT_READ, _Child(pid, status))
 
@@ -103,4 +102,4 @@ class _Zygote:
         with contextlib.suppress(KeyError):
             self._selector.unregister(child.status)
         with child.status, contextlib.suppress(ConnectionError):
-            child.status.send(WAIT_STATUS.pack(os.waitpid(child.pid, 0)[1]))
+            child.status.send(NUMBER.pack(os.waitpid(child.pid, 0)[1]))

@@ -40,6 +40,7 @@ from elastic_daemon.wire.master_messages import (
     Notify,
     ReplaceSupervisor,
     RuntimeDirStatus,
+    SighupHandled,
     StartUpgrade,
     SteppedDown,
     SuccessorReady,
@@ -47,7 +48,7 @@ from elastic_daemon.wire.master_messages import (
     UsePlainPath,
 )
 from watchdog.system import output
-from watchdog.system.child import Child, Exited, Hung, NotStarted, RestartPolicy
+from watchdog.system.child import Child, Exited, Hung, NotStarted, RestartPolicy, Started
 from watchdog.system.sd_notify import NotifyConfig, NotifySocket
 from watchdog.system.stop_signals import STOP_SIGNALS, take_deferred_stop_signal
 
@@ -143,6 +144,7 @@ class Master:
         self._successor: Successor | None = None
         self._step_down_deadline: float | None = None
         self._stop_signal: signal.Signals | None = None
+        self._sighup_at: float | None = None  # until a supervisor has acted on it, because it may revoke a key
         self._unsent_signals: list[signal.Signals] = []
         self._signals = SignalPipe((*FORWARDED_SIGNALS, signal.SIGCHLD))  # SIGCHLD only ends `_wait`
 
@@ -211,6 +213,8 @@ class Master:
                 log_child_event("supervisor", event)
                 if self._is_stopping or not self._has_snapshot:
                     return 1
+            case Started() if self._sighup_at is not None and signal.SIGHUP not in self._unsent_signals:
+                self._unsent_signals.append(signal.SIGHUP)
             case Hung():
                 log.error("supervisor_silent", seconds=round(supervisor.silent_s, 1))
             case Exited(returncode):
@@ -285,6 +289,8 @@ class Master:
         self._unsent_signals.append(number)
         if number in STOP_SIGNALS:
             self._stop_signal = number
+        else:
+            self._sighup_at = time.monotonic()
 
     def _forward_signals(self) -> None:
         while self._supervisor.process is not None and self._unsent_signals:
@@ -318,6 +324,8 @@ class Master:
                     hub.send_signal(signal.SIGKILL)  # it restarts with the plain path
             case CheckRuntimeDir():
                 self._check_runtime_dir(requested=True)
+            case SighupHandled(up_to) if self._sighup_at is not None and up_to >= self._sighup_at:
+                self._sighup_at = None
             case DaemonExiting():
                 self._exiting = True
             case StartUpgrade(fingerprint) if self._successor is None:

@@ -72,7 +72,7 @@ class SupervisorControlPlane:
             watchdog=replace(watchdog, reason=watchdog_errors or None),
             refusal_reason=links.frontend.refusal_reason,
             previous_reports=self.recoveries.latest,
-            build=_describe_build(node.model),
+            build=_describe_build(node.model, links.frontend.weights_id),
             checkpoint_errors={name: record.checkpoint_error for name, record in links.roster.nodes.items()},
             needs_restart=self._reloader.needs_restart,
         )
@@ -139,7 +139,7 @@ class SupervisorControlPlane:
         self._links.master.send(SteppedDown())
 
 
-def _describe_build(model: ModelInfo | None) -> BuildView:
+def _describe_build(model: ModelInfo | None, weights_id: str) -> BuildView:
     if model is None:
         return BuildView()
-    return BuildView(__version__, model.release, model.vllm_version, model.weights_id, model.commit)
+    return BuildView(__version__, model.release, model.vllm_version, weights_id, model.commit)

@@ -33,6 +33,7 @@ from elastic_daemon.wire.frontend_messages import (
     ResponsesListed,
     SettingsApplied,
 )
+from elastic_daemon.wire.zygote_messages import ModelInfo
 
 log = structlog.get_logger(__name__)
 
@@ -56,6 +57,7 @@ class FrontendLink:
         recoveries: RecoveryHistory,
         dispatch: Callable[[p.Event], None],
         on_not_accepting: Callable[[], None],
+        get_model: Callable[[], ModelInfo | None] = lambda: None,
     ) -> None:
         self.settings = settings
         self.published: p.MembershipSnapshot | None = None
@@ -65,7 +67,7 @@ class FrontendLink:
         self.in_flight_by_rank: dict[int, int] = {}
         self.refusal_reason: str | None = None  # why a new request would be refused, as last reported
         self.hang_detector = HangDetector()
-        self._on_not_accepting = on_not_accepting
+        self._on_not_accepting, self._get_model = on_not_accepting, get_model
         self._events = events
         self._metrics = metrics
         self._dispatch = dispatch
@@ -90,6 +92,12 @@ class FrontendLink:
         """Send reloaded settings to the current front end and to any later one."""
         self.settings = settings
         self._send_settings()
+
+    @property
+    def weights_id(self) -> str:
+        """Identifies the served weights. It is empty until the first group has formed."""
+        model = self._get_model()
+        return model.identify_weights(self.published.weights) if model and self.published else ""
 
     def are_moves_pending(self) -> bool:
         """Return whether requests may still need the KV blocks of a rank that has left."""
@@ -239,6 +247,8 @@ class FrontendLink:
                 transferring_kv=snapshot.transferring_kv,
                 pool_nodes=dict(snapshot.pool_nodes),
                 cache_generation=snapshot.cache_generation,
+                distrusted_since=snapshot.distrusted_since,
+                weights=self.weights_id,
             )
         )
 

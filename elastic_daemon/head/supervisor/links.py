@@ -92,7 +92,13 @@ def build_links(
     nodes = NodeLinks(roster, loop.dispatch)
     recoveries = RecoveryHistory(resources.recoveries)
     frontend = FrontendLink(
-        make_frontend_settings(settings), events, metrics, recoveries, loop.dispatch, open_public_port
+        make_frontend_settings(settings),
+        events,
+        metrics,
+        recoveries,
+        loop.dispatch,
+        open_public_port,
+        lambda: node.model,
     )
     ranks = RankLinks(frontend, nodes, roster.barrier, metrics, loop.dispatch, settings.log_level)
     verdicts = VerdictIntake(events, metrics, loop.health_snapshot, loop.dispatch, frontend.report_gpu_fault)

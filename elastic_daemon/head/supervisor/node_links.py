@@ -49,7 +49,9 @@ class NodeLinks:
             return
         self._roster.add_rank(node, identity)
         gpus, options = tuple(map(gpu_uuid, action.gpus)), (settings.log_level, settings.host_copies_enabled)
-        self.send(node, m.StartRank(*identity, action.members, action.slots, gpus, *options, action.is_light))
+        self.send(
+            node, m.StartRank(*identity, action.members, action.slots, gpus, *options, action.is_light, action.weights)
+        )
 
     def kill_rank(self, identity: p.Identity, dump_stacks: bool) -> None:
         self.send(self._roster.find_node(identity), m.KillRank(*identity, dump_stacks))

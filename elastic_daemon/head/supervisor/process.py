@@ -50,7 +50,7 @@ from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.telemetry.metrics import monitor_loop_lag
 from elastic_daemon.wire.control_server import ControlServer
-from elastic_daemon.wire.master_messages import DaemonExiting, UpgradeRejected
+from elastic_daemon.wire.master_messages import DaemonExiting, SighupHandled, UpgradeRejected
 from watchdog.heartbeat.process_state import is_compiling
 from watchdog.system.linux import has_controlling_terminal
 from watchdog.system.threads import install_caller_runs_executor
@@ -161,9 +161,15 @@ class Supervisor:
     async def _start(self) -> None:
         """Start the controller, unless the daemon is stopped first."""
         links, loop, is_first = self.links, asyncio.get_running_loop(), self._predecessor is None
-        # There is nothing to reload yet. During a failover, defer SIGHUP instead of dropping it: it may revoke a key.
+        # Defer SIGHUP instead of dropping it: it may revoke a key.
         deferred_sighups: list[int] = []
-        signal.signal(signal.SIGHUP, signal.SIG_IGN if is_first else lambda signum, _: deferred_sighups.append(signum))
+        signal.signal(signal.SIGHUP, lambda signum, _: deferred_sighups.append(signum))
+
+        def handle_sighups() -> None:
+            loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
+            if deferred_sighups:
+                loop.call_soon(self._on_sighup)
+
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._request_stop)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
@@ -173,7 +179,7 @@ class Supervisor:
             self._http.open_internal(links.runtime.http_socket)
             if self.settings.leader_lease is None:  # a standby leaves clients in the listen backlog
                 self._http.open_public()
-            loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
+            handle_sighups()
 
         startup = Startup(links, self._persistence, self._predecessor, self._open_public_port)
         if (prepared := await self._prepare(startup)) is None:
@@ -190,9 +196,7 @@ class Supervisor:
         if not is_first:
             if self._persistence.barred != self._persistence.writer.barred_on_disk:
                 self._persistence.store(p.StoreBarred(self._persistence.barred))
-            loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
-            if deferred_sighups:
-                loop.call_soon(self._on_sighup)
+            handle_sighups()
 
     async def _prepare(self, startup: Startup) -> Prepared | None:
         """Return None if the daemon is stopped first."""
@@ -270,10 +274,11 @@ class Supervisor:
 
     def _on_sighup(self) -> None:
         """Reload the settings, or stop if the signal comes from a closing terminal."""
-        if self._terminal.has_closed(time.monotonic()):
+        if self._terminal.has_closed(now := time.monotonic()):
             return self._request_stop("the terminal was closed")
         with contextlib.suppress(ConfigError):  # an event has the reason
             self.plane.begin_reload()
+        self.links.master.send(SighupHandled(now))
 
     def _apply_settings(self, settings: Settings, changed: tuple[str, ...]) -> None:
         links = self.links

@@ -24,6 +24,7 @@ from elastic_daemon.head.supervisor.start_policy import (
     update_policy,
 )
 from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot
+from elastic_daemon.settings.early_flags import peek_flag
 from elastic_daemon.wire.master_messages import UsePlainPath
 from elastic_daemon.wire.rank_messages import Rendezvous
 from elastic_daemon.wire.zygote_messages import ChildInfo
@@ -120,12 +121,28 @@ class Startup:
 
     async def _configure_served_commit(self) -> StartupConfig:
         links = self.links
-        commit = await links.head.find_served_commit(make_configure_request(links.get_settings()))
+        request = make_configure_request(links.get_settings())
+        commit = await links.head.find_served_commit(request) or await self._agree_on_commit("")
         path = links.runtime.stable_path
         config = await configure_model(links.head_node, links.get_settings(), links.events, commit)
+        resolved = "" if commit else config.model_info.commit
+        if resolved and (commit := await self._agree_on_commit(resolved)) not in ("", resolved):  # another was first
+            links.events.record("commit_kept", {"commit": commit, "resolved": resolved})
+            config = await configure_model(links.head_node, links.get_settings(), links.events, commit)
         if links.runtime.stable_path != path:
             links.master.send(UsePlainPath())
         return config
+
+    async def _agree_on_commit(self, proposal: str) -> str:
+        """Return the commit of the daemon's replicas, or "" if there are none or they have none yet."""
+        settings = self.links.get_settings()
+        if settings.commit_lease is None:
+            return ""
+        from elastic_daemon.cluster.kubernetes.shared_commit import agree_on_commit
+
+        arguments = make_configure_request(settings).arguments
+        model, revision = (peek_flag(arguments, flag) or "" for flag in ("--model", "--revision"))
+        return await agree_on_commit(settings.commit_lease, model, revision, proposal, settings.start_timeout)
 
     async def _lead(self, store: Rendezvous, config: StartupConfig) -> None:
         links, digest = self.links, await self.links.head_node.get_model_digest()

@@ -16,11 +16,11 @@ import io
 import json
 import os
 import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 import torch
+from xxhash import xxh3_128
 
 from elastic_daemon.checkpoint.checksums import checksum
 from elastic_daemon.checkpoint.safetensors_io import Extent
@@ -28,16 +28,9 @@ from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.node.resources import file_system_capacity, require_memory
 from elastic_daemon.node.runtime.directory import expert_copy_name
 
-try:
-    from xxhash import xxh3_128 as _digest
-except ModuleNotFoundError:  # some sites ban such hashes; vLLM also treats xxhash as optional, and requires blake3
-    from blake3 import blake3 as _digest
-
-new_hasher: Callable[[], Any] = _digest  # has the interface of hashlib
-
 MAGIC = b"ELEXPERT"
 VERSION = 5
-DIGEST_BYTES = len(new_hasher().digest())
+DIGEST_BYTES = len(xxh3_128().digest())
 CHUNK_BYTES = 2 << 20  # fits a core's cache for hashing, and releases the GIL long enough for other threads
 ALIGNMENT = 64  # of the weights within a file
 DIGEST_MISMATCH = "the weights do not match their digest"
@@ -66,7 +59,7 @@ class HostCopies:
         size = sum(part.nbytes for part in parts)
         require_memory(size)
         file_system_capacity(self._directory).require(size, "file system of the runtime directory")
-        digest = new_hasher()
+        digest = xxh3_128()
         for part in parts:
             digest.update(part)
         (checksum_digest,) = hash_checksums([expert_checksums(weights)])
@@ -89,7 +82,7 @@ class HostCopies:
 
         `out` is an optional byte buffer to read into. Raises HostCopyUnusable.
         """
-        digest = new_hasher()
+        digest = xxh3_128()
         with self._open(layer, expert, template) as (file, extent, digests):
             content = torch.empty(extent.size, dtype=torch.uint8) if out is None else out[: extent.size]
             buffer = memoryview(content.numpy())
@@ -123,7 +116,7 @@ class HostCopies:
 
     def _make_header(self, layer: int, expert: int, weights: Weights) -> bytes:
         tensors = [[name, str(weights[name].dtype), list(weights[name].shape)] for name in _storage_order(weights)]
-        key = {"model": self._model, "layer": layer, "expert": expert, "digest": new_hasher.__name__}
+        key = {"model": self._model, "layer": layer, "expert": expert}
         identity = json.dumps({**key, "tensors": tensors}).encode()
         identity += b" " * (-(_HEADER.size + len(identity) + 2 * DIGEST_BYTES) % ALIGNMENT)
         return _HEADER.pack(MAGIC, VERSION, len(identity)) + identity
@@ -143,7 +136,7 @@ def hash_checksums(checksums: Sequence[torch.Tensor]) -> list[bytes]:
     """Return the digest of each tensor, with a single device synchronization."""
     if not checksums:
         return []
-    digests = [new_hasher() for _ in checksums]
+    digests = [xxh3_128() for _ in checksums]
     for digest, sums in zip(digests, torch.cat([*checksums]).cpu().split([*map(len, checksums)]), strict=True):
         digest.update(sums.numpy().tobytes())
     return [digest.digest() for digest in digests]

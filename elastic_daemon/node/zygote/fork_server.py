@@ -30,7 +30,8 @@ class ForkServer:
         self._prepare_child = prepare_child
         self._groups: dict[int, tuple[ForkRequest, dict[int, int]]] = {}
         """The request, and the workers' pids by index. The key is the leader's pid."""
-        self._leader_sockets: dict[int, tuple[socket.socket, RequestHandler]] = {}
+        self._request_sockets: dict[socket.socket, tuple[int, RequestHandler]] = {}
+        """The sockets on which children request workers, each with the pid of their group's leader."""
         self._reaper = Reaper()
 
     def fork_group(
@@ -52,7 +53,7 @@ class ForkServer:
 
     def fork_child(self, request: ForkRequest, body: Callable[[], None]) -> int:
         """Fork a child that runs `body` and exits, and return its pid. Raise StartError if the fork fails."""
-        inherited = [sock for sock, _ in self._leader_sockets.values()]
+        inherited = tuple(self._request_sockets)
         try:
             return fork(request.title, lambda: self._run_child(request, body), close=inherited).pid
         except OSError as error:  # a temporary shortage of memory or pids
@@ -66,23 +67,23 @@ class ForkServer:
         workers[index] = self.fork_child(request, body)
 
     def listen(self, leader_pid: int, sock: socket.socket, handler: RequestHandler) -> None:
-        """Let `serve_leaders` take requests from a leader, until it exits."""
-        self._leader_sockets[leader_pid] = sock, handler
+        """Let `serve_leaders` take requests from a process of a group, until it closes `sock` or the leader exits."""
+        self._request_sockets[socket.socket(fileno=sock.detach())] = leader_pid, handler
 
     def serve_leaders(self, until_readable: socket.socket) -> None:
         """Serve the leaders' requests, which yield to those on `until_readable`."""
         while True:
             poller = select.poll()
-            pids = {sock.fileno(): pid for pid, (sock, _) in self._leader_sockets.items()}
-            for fd in (until_readable.fileno(), *pids):
+            sockets = {sock.fileno(): sock for sock in self._request_sockets}
+            for fd in (until_readable.fileno(), *sockets):
                 poller.register(fd, select.POLLIN)
             ready = [fd for fd, _ in poller.poll()]
             if until_readable.fileno() in ready:
                 return
-            sock, handler = self._leader_sockets[pid := pids[ready[0]]]
+            pid, handler = self._request_sockets[sock := sockets[ready[0]]]
             try:
                 if not handler(sock):
-                    self._stop_listening(pid)
+                    self._stop_listening(sock)
             except (StartError, OSError, MemoryError) as error:  # may be temporary, and a crash would kill all ranks
                 log.warning("worker_not_forked", leader=pid, error=str(error))
 
@@ -96,7 +97,8 @@ class ForkServer:
         )
 
     def reap(self, pid: int) -> Reaped:
-        self._stop_listening(pid)
+        for sock in [sock for sock, (leader, _) in self._request_sockets.items() if leader == pid]:
+            self._stop_listening(sock)
         request, workers = self._groups.pop(pid, (None, {}))
         status = self._reaper.reap(pid, workers.values())
         if isinstance(request, ForkRank):
@@ -106,9 +108,9 @@ class ForkServer:
     def reap_stuck(self) -> None:
         self._reaper.reap_stuck()
 
-    def _stop_listening(self, leader_pid: int) -> None:
-        if leader_pid in self._leader_sockets:
-            self._leader_sockets.pop(leader_pid)[0].close()
+    def _stop_listening(self, sock: socket.socket) -> None:
+        del self._request_sockets[sock]
+        sock.close()
 
     def _run_child(self, request: ForkRequest, body: Callable[[], None]) -> int:
         try:

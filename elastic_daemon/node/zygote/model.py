@@ -8,12 +8,13 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from elastic_daemon import __version__, patches
+from elastic_daemon.checkpoint.file_identity import METADATA_FILES, digest_identities, identify_files
 from elastic_daemon.node.network import warn_if_fabrics_unused, warn_if_nvls_enabled
-from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES, source_digest
+from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES
+from elastic_daemon.node.processes.rank_code import compute_rank_code_digest
 from elastic_daemon.node.zygote.imports import has_cuda, require_cuda_uninitialized
 from elastic_daemon.vllm_compat import devices
 from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import AuxiliaryFiles, retry_until_readable
@@ -43,21 +44,18 @@ class ConfiguredModel:
     kv_pool_digest: str = ""
     """Empty if ranks run without the KV pool."""
 
-    @cached_property
-    def digest(self) -> str:
-        """The model's checksum. Cached, so that a new supervisor gets the original even if the files have changed."""
-        from elastic_daemon.vllm_compat.checkpoint.identity import compute_content_digest
-
-        if self.checkpoint is not None:
-            return compute_content_digest(self.checkpoint.directory)
-        model = self.deployment.config.model_config
-        return f"{model.model} {model.revision}"
-
     @property
-    def weights_id(self) -> str:
-        """Equal for two daemons if a response that began on one can continue on the other."""
+    def digest(self) -> str:
+        """What nodes compare before any rank starts: all files but the tensors, or else the commit."""
+        model = self.deployment.config.model_config
+        return digest_identities(self.checkpoint.files) if self.checkpoint else f"{model.model} {model.revision}"
+
+    def compute_config_digest(self) -> str:
+        """Return a digest of what determines the answers besides the tensors. It depends on no path and no commit."""
         model, adapters = self.deployment.config.model_config, self.deployment.adapters
-        identity = self.digest, str(model.dtype), model.quantization, sorted((one.name, one.digest) for one in adapters)
+        directory = self.checkpoint.directory if self.checkpoint else self.snapshots.get_directory(model)
+        files = digest_identities(identify_files(directory, METADATA_FILES)) if directory else self.digest
+        identity = files, str(model.dtype), model.quantization, sorted((one.name, one.digest) for one in adapters)
         return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
 
     def require_tokenizer_files(self) -> None:
@@ -168,18 +166,14 @@ def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo
         ),
         {} if model.checkpoint is None else model.checkpoint.files,
         **kv_pool_info,
-        weights_id=model.weights_id,
+        config_digest=model.compute_config_digest(),
         release=__version__,
         vllm_version=get_vllm_version(),
     )
 
 
 def required_code(packages: dict[str, str], *, uses_nccl: bool) -> Iterator[tuple[str, str]]:
-    """Yield the versions of code that must match on all nodes.
-
-    After a live upgrade, the head node's ranks run older code than a newly joining node.
-    """
-    code = source_digest("elastic_daemon.rank") + source_digest("elastic_daemon.patches")
-    yield "the code of the daemon's ranks, as of the last full start,", code
+    """Yield the versions of code that must match on all nodes."""
+    yield "the code of the daemon's ranks", compute_rank_code_digest()
     nccl = (name for name in NCCL_PACKAGES if uses_nccl and name in packages)
     yield from ((f"the version of {name}", packages[name]) for name in nccl)

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, explain_import_errors
-from elastic_daemon.node.processes.installed_code import installed_versions, pin_sources
+from elastic_daemon.node.processes.installed_code import PACKAGES, installed_versions, pin_sources
 from elastic_daemon.node.processes.startup import SigtermGrace, disable_core_dumps, set_process_title
 from elastic_daemon.node.zygote.fork_frontend import fork_frontend
 from elastic_daemon.node.zygote.fork_rank import fork_rank
@@ -147,7 +147,7 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload may signal all processes; forks and compilers inherit this
     sigterm_grace = SigtermGrace()
     disable_core_dumps()
-    pin_sources("elastic_daemon", "watchdog")  # forks import many modules lazily, possibly after an upgrade
+    pin_sources(*PACKAGES)  # forks import many modules lazily, possibly after an upgrade
     configure_logging()
     escape_log_records()
     gc.disable()  # until configured: garbage collection takes a tenth of the import time

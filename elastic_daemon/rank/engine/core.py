@@ -54,6 +54,7 @@ from elastic_daemon.rank.heartbeat.reporter import (
 from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
 from elastic_daemon.rank.integrity.monitor import NullIntegrityMonitor, start_monitor
 from elastic_daemon.rank.integrity.pacing import Due
+from elastic_daemon.rank.loaded_checkpoint import get_loaded_files
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverExecutor, TPDriverWorker
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.telemetry.logs import bind_process_fields
@@ -450,6 +451,8 @@ class ElasticEngineCore(DPEngineCoreProc):
             is_light=self.plan.is_light,
             checkpoint_bytes=self.worker.model_runner._loaded_models.checkpoint_bytes,
             seconds=self._start_seconds,
+            weights=get_loaded_files(),
+            audits=self.integrity.first_audits,
         )
         self._control.register(ready)
         self.park()

@@ -36,9 +36,9 @@ from elastic_daemon.rank.experts.load_plans import (
     build_replay_plans,
 )
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment, group_by_layer
+from elastic_daemon.rank.loaded_checkpoint import verify_checkpoint_file
 from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
 from elastic_daemon.vllm_compat.devices import is_accelerator
-from elastic_daemon.vllm_compat.rank_plan import verify_checkpoint_file
 from watchdog.system.threads import CallerRunsExecutor
 
 log = structlog.get_logger(__name__)

@@ -36,6 +36,7 @@ class NullIntegrityMonitor:
 
     is_corrupted = False
     error: str | None = None  # why the checks failed their self-test
+    first_audits: tuple[tuple[float, ...], ...] = ()  # by shard, from the start
     get_step: Callable[[], int] = int
     """Returns the number of the group's next step. The engine core sets it."""
 
@@ -184,7 +185,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
         self._epoch = epoch
         self._collect_reports()
         if self._finding is not None:
-            self._send(replace(self._finding, epoch=epoch))
+            self._send_finding(self._finding, epoch)
         elif self._mismatched_shards:  # a TP worker left a move
             self._send(p.RankBusy(*self._identity, epoch, self._full_read_s))
             self._confirm()
@@ -194,10 +195,13 @@ class IntegrityMonitor(NullIntegrityMonitor):
         if (finding := self._finding) is None:
             return
         if finding.dense or any(self._find_damage(finding.slots)):
-            self._send(replace(finding, epoch=epoch))
+            self._send_finding(finding, epoch)
         else:
             self._finding = None
             log.info("weights_repaired", slots=len(finding.slots))
+
+    def _send_finding(self, finding: p.RankCorrupted, epoch: int) -> None:
+        self._send(replace(finding, epoch=epoch, sent_at=time.time()))
 
     @property
     def _full_read_s(self) -> float:
@@ -244,7 +248,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
             dense=any(damage.dense for damage in found.values()),
             last_good_at=min(damage.last_good_at for damage in found.values()),
         )
-        self._send(finding)
+        self._send_finding(finding, self._epoch)
         log.error("weights_changed", shards=list(found), tensors=finding.tensors, slots=len(finding.slots))
 
 
@@ -258,9 +262,12 @@ def start_monitor(
     tp_workers = worker.tp_workers if isinstance(worker, TPDriverWorker) else TPWorkerGroup((), plan.on_failure)
     tp_workers.start_call("start_integrity_checks")
     checker = try_create_checker(worker, tp_workers.check_reports.put)
-    errors = [result for result in (checker, *tp_workers.collect_results()) if isinstance(result, str)]
+    others = tp_workers.collect_results()
+    errors = [result for result in (checker, *others) if isinstance(result, str)]
     if isinstance(checker, ShardChecker) and not errors:
-        return IntegrityMonitor(identity, checker, tp_workers, plan.slots_per_shard, steps, send)
+        checking = IntegrityMonitor(identity, checker, tp_workers, plan.slots_per_shard, steps, send)
+        checking.first_audits = (checker.first_audit, *others)
+        return checking
     log.error("integrity_self_test_failed", reason=errors[0])
     tp_workers.call("drop_integrity_checks")
     worker.drop_weight_checks()

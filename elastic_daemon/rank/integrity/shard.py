@@ -94,7 +94,8 @@ class ShardChecker:
         self._shard, self._weights, self._audit, self._report = shard, weights, audit, report
         self._device_costs, self._cpu_clock = device_costs, cpu_clock
         self._request = self._last_request = ROLLING  # of the current pass, and the last one that started a pass
-        self._audit_result: tuple[float, ...] | None = audit.run()  # the latest; None while one is running
+        self.first_audit = audit.run()
+        self._audit_result: tuple[float, ...] | None = self.first_audit  # the latest; None while one is running
         self._pass_finished = self._mismatch = False
         self._seconds = 0.0
         self._step = self._audit_step = 0  # the group's next step, now and when the latest audit began

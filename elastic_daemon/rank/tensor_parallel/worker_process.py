@@ -259,12 +259,12 @@ class TPWorkerProc:
     def confirm_loaded(self) -> None:
         """Do nothing. The reply shows that the weights are loaded, because commands only run afterwards."""
 
-    def start_integrity_checks(self) -> str | None:
-        """Return why the checks do not work in this shard, or None."""
+    def start_integrity_checks(self) -> tuple[float, ...] | str:
+        """Return the result of the first audit, or why the checks do not work in this shard."""
         if isinstance(checker := try_create_checker(self._loaded_worker, self.send), str):
             return checker
         self.checker = checker
-        return None
+        return checker.first_audit
 
     def drop_integrity_checks(self) -> None:
         self._loaded_worker.drop_weight_checks()

@@ -18,7 +18,7 @@ from pathlib import Path
 import structlog
 from tenacity import BaseRetrying, RetryCallState, Retrying, retry_if_exception, wait_exponential
 
-from elastic_daemon.checkpoint.file_identity import METADATA_FILES
+from elastic_daemon.checkpoint.file_identity import METADATA_FILES, digest_identities
 from elastic_daemon.errors import ElasticError, StartError
 from elastic_daemon.vllm_compat.checkpoint.identity import identify_checkpoint
 
@@ -104,8 +104,7 @@ def find_module_file(qualified_name: str) -> str | None:
 def _digest(flag: str, path: str) -> str:
     try:
         if os.path.isdir(path):
-            files = identify_checkpoint(path, METADATA_FILES).files
-            content = repr([(name, file.digest) for name, file in files.items()]).encode()
+            content = digest_identities(identify_checkpoint(path, METADATA_FILES).files).encode()
         else:
             content = Path(path).read_bytes()
     except OSError as error:

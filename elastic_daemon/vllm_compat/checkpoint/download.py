@@ -216,6 +216,10 @@ class HubSnapshots:
             config, "tokenizer", download_with_retry(source, fetch, self._stall_timeout_s, self._on_progress)
         )
 
+    def get_directory(self, config: ModelConfig) -> str:
+        """Return where a model's configuration is, or "" if that is unknown."""
+        return next((one.directory for one in self._snapshots if one.config is config and one.field == "model"), "")
+
     def use_local_paths(self) -> None:
         """Point the configs at the local snapshots. If the cache was cleaned, vLLM downloads the same commit again."""
         for snapshot in self._snapshots:

@@ -2,16 +2,15 @@
 
 A path is not an identity: a symlink can be retargeted and files can be overwritten. Ranks with weights from two
 checkpoints produce wrong output without any error. So the identity is recorded once at startup, and every later reader
-(a restarted rank, a repair, a verification, a new front end) compares against it.
+(a restarted rank, a new front end) compares against it. `rank/loaded_checkpoint.py` covers the tensors.
 """
 
-import hashlib
 import os
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from elastic_daemon.checkpoint.file_identity import (
     METADATA_FILES,
@@ -19,14 +18,10 @@ from elastic_daemon.checkpoint.file_identity import (
     FileIdentities,
     describe_mismatch,
     describe_read_error,
-    identify_file,
     identify_files,
     matches_any,
 )
-from elastic_daemon.checkpoint.safetensors_io import Extent, read_ahead, read_safetensors_header
 from elastic_daemon.errors import StartError
-
-SAMPLE_BYTES: Final = 4096
 
 
 class CheckpointChangedError(StartError):
@@ -47,18 +42,6 @@ class CheckpointIdentity:
     def verify_all(self) -> None:
         """Raise CheckpointChangedError if any file has changed."""
         self._verify((WEIGHT_FILES, *METADATA_FILES))
-
-    def verify_file(self, path: str) -> None:
-        """Verify one file. This takes microseconds, so it can run before and after each read."""
-        name = os.path.basename(path)
-        known = self.files.get(name)
-        try:
-            current = identify_file(path, known)
-        except OSError as error:
-            raise CheckpointChangedError(describe_read_error(path, error)) from error
-        expected = {name: known} if known else {}
-        if current is not known and (mismatch := describe_mismatch(self.directory, expected, {name: current})):
-            raise CheckpointChangedError(mismatch)
 
     def _verify(self, patterns: tuple[str, ...]) -> None:
         current = identify_checkpoint(self.directory, patterns)
@@ -81,37 +64,6 @@ def identify_checkpoint(
         return CheckpointIdentity(resolved, identify_files(resolved, patterns))
     except OSError as error:
         raise CheckpointChangedError(describe_read_error(directory, error)) from error
-
-
-def compute_content_digest(directory: str) -> str:
-    """Return a digest for comparing copies of a checkpoint across nodes, where modification times differ.
-
-    It samples a few kilobytes of each tensor, since further training changes all of a tensor's weights slightly.
-    """
-    digest = hashlib.sha256()
-    for name, file in identify_checkpoint(directory).files.items():
-        digest.update(f"{name} {file.size} {file.digest}\n".encode())
-        if name.endswith(WEIGHT_FILES.removeprefix("*")):
-            try:
-                _hash_samples(os.path.join(directory, name), digest)
-            except (OSError, ValueError) as error:
-                raise CheckpointChangedError(f"the checkpoint cannot be read: {name}: {error}") from error
-    return digest.hexdigest()[:32]
-
-
-def _hash_samples(path: str, digest: "hashlib._Hash") -> None:
-    """Hash the middle of each tensor. The reads are issued at once: with 100,000 tensors, sequential round trips to
-    network storage would exceed the timeout for joining nodes."""
-    tensors = sorted((info.extent for info in read_safetensors_header(path).values()), key=lambda extent: extent.offset)
-    read_ahead(samples := [_middle_extent(tensor) for tensor in tensors])
-    with open(path, "rb", buffering=0) as file:
-        for sample in samples:
-            digest.update(os.pread(file.fileno(), sample.size, sample.offset))
-
-
-def _middle_extent(tensor: Extent) -> Extent:
-    size = min(SAMPLE_BYTES, tensor.size)
-    return Extent(tensor.path, tensor.offset + (tensor.size - size) // 2, size)
 
 
 def identify_from_args(arguments: Sequence[str]) -> CheckpointIdentity | None:
@@ -158,10 +110,7 @@ def pin_model(config: Any, expected: CheckpointIdentity | None) -> CheckpointIde
 
 
 def pin_draft_model(config: Any, target_config: Any | None) -> None:
-    """Pin the draft model's ModelConfig. `target_config` is None if the draft model has its own revision.
-
-    The draft model is never verified later, because the target model checks every draft token.
-    """
+    """Pin the draft model's ModelConfig. `target_config` is None if the draft model has its own revision."""
     if os.path.isdir(config.model):
         config.model = os.path.realpath(config.model)
     elif target_config is not None and config.model == target_config.model:

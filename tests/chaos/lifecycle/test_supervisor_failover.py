@@ -67,6 +67,16 @@ def test_reload_requested_during_failover_is_applied(cluster: Cluster) -> None:
     cluster.wait_for(lambda: len(cluster.events("reloaded")) > reloads, 10)
 
 
+def test_reload_that_a_dying_supervisor_has_received_is_applied(cluster: Cluster) -> None:
+    supervisor = cluster.supervisor_pid
+    os.kill(supervisor, signal.SIGSTOP)
+    cluster.process.send_signal(signal.SIGHUP)
+    cluster.wait_for(lambda: int(proc.read(supervisor, "status").split("ShdPnd:")[1].split()[0], 16) & 1)
+    os.kill(supervisor, signal.SIGKILL)
+    cluster.wait_for_failover(supervisor)
+    cluster.wait_for(lambda: cluster.events("reloaded"), 10)
+
+
 @pytest.mark.parametrize(
     "signals",
     [

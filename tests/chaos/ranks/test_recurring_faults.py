@@ -5,6 +5,7 @@ import re
 import resource
 from pathlib import Path
 
+import openai
 import pytest
 
 from elastic_daemon.controller.policy import Policy
@@ -74,6 +75,23 @@ def test_poison_request_crashes_two_ranks_and_fails_alone(
             soft, hard = resource.prlimit(pid, resource.RLIMIT_CORE)
             assert soft == NO_CORE_LIMIT or not hard
         cluster.verify_experts()
+
+
+@pytest.mark.parametrize("api_servers", ["1", "2"])
+def test_retries_of_a_poison_request_crash_no_rank(tmp_path, api_servers):
+    flags = "--api-server-count", api_servers, "--logits-processors", "tests.chaos.crashing_processors:Raising"
+    with (
+        Cluster(tmp_path / "run", *flags) as cluster,
+        openai.OpenAI(base_url=f"{cluster.url}/v1", api_key="-") as client,
+    ):
+        request = {"model": "tiny-moe", "prompt": PROMPTS[0], "extra_body": {"vllm_xargs": {"fails_at": 3}}}
+        for _ in range(3):
+            with pytest.raises(openai.UnprocessableEntityError):
+                client.completions.create(**request, temperature=0)
+        with pytest.raises(openai.APIError):
+            list(client.completions.create(**request, temperature=0, stream=True))
+        assert len(cluster.events("rank_excluded")) == 2
+        assert_correct_output(cluster)
 
 
 def test_rank_exits_when_its_input_thread_crashes(tmp_path):

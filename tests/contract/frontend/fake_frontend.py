@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 from vllm.config import VllmConfig
 from vllm.sampling_params import RequestOutputKind, SamplingParams
@@ -69,6 +69,7 @@ class FakeFrontend(Frontend):
         api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client, None)
         api._llm, api._gates = state.llm, Mock(rejection_reason=lambda: None)
         api._drain_gate, api._server = Mock(close_reason=None), Mock(should_exit=False)
+        api._proxy, api._has_served, api._llm.interrupt_unsent = AsyncMock(), True, Mock()
         self._client, self._api, self._writer = state.client, api, writer
 
     async def apply_membership(self, epoch: int, incarnation: int, draining: list[int]) -> None:

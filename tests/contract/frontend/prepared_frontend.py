@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging.config
 import os
+import socket
 import sys
 from types import SimpleNamespace
 from unittest import mock
@@ -30,7 +31,7 @@ if __name__ == "__main__":
         fork_request = SimpleNamespace(settings=make_frontend_settings(Settings()), tls=None, http_socket="")
         client = ElasticClient(deployment.config, "inproc://input", "inproc://output", 0.0)
         with mock.patch.object(ControlProxy, "connect"):
-            await ApiServer(deployment, fork_request, client, mock.Mock()).prepare()
+            await ApiServer(deployment, fork_request, client, socket.socketpair()[0]).prepare()
 
     logging.config.dictConfig({"version": 1})  # as vLLM does with a logging config file
     before = set(sys.modules)

@@ -297,7 +297,7 @@ async def test_request_fails_if_it_cannot_be_sent(harness, monkeypatch):
 
     front = Frontend(None, None, None)
     front._client, front._api = harness.client, harness.api
-    fail_loop = asyncio.create_task(front._fail_unsent_loop())
+    fail_loop = asyncio.create_task(front._failure_loop())
     await harness.serve()
     first, second = harness.processes
     monkeypatch.setattr(harness.client.encoder, "encode", encode)

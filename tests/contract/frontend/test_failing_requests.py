@@ -110,7 +110,7 @@ async def test_request_fails_if_it_cannot_be_sent(state, after_a_loss, monkeypat
         raise MemoryError
 
     frontend = FakeFrontend(state, Mock(is_closing=lambda: True))
-    fail_loop = asyncio.create_task(frontend._fail_unsent_loop())
+    fail_loop = asyncio.create_task(frontend._failure_loop())
     await frontend.apply_membership(1, 1, draining=[])
     failed, other = state.admit("doomed"), state.admit("other", owner=2)
     monkeypatch.setattr(state.client.encoder, "encode", encode)

@@ -86,7 +86,7 @@ class Sandboxes:
     def __init__(self):
         self.limits, self.jobs = SandboxLimits(1, MEMORY), asyncio.Queue()
 
-    async def run(self, *_):
+    async def run(self, *_, client):
         self.jobs.put_nowait(result := asyncio.get_running_loop().create_future())
         return await result
 

@@ -4,12 +4,12 @@ import pytest
 from transformers import AutoTokenizer
 from vllm.renderers.params import TokenizeParams
 
-from elastic_daemon.frontend.sandbox.long_text import cut_text_before_tokenizing
+from elastic_daemon.frontend.sandbox.long_text import prepare_text_for_tokenizing
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
-TEXT = "".join(f"add {number} + 1 " for number in range(5000))
+TEXT = "".join(f"add {number} + 1 " for number in range(30_000))
 
 
 @pytest.mark.parametrize("side", [None, "left", "right"])
@@ -17,9 +17,9 @@ TEXT = "".join(f"add {number} + 1 " for number in range(5000))
 @pytest.mark.parametrize("keep", [-1, 100])
 def test_cut_text_gives_the_tokens_of_the_whole_text(keep, side, default_side):
     tokenizer = AutoTokenizer.from_pretrained(BUNDLED_MODEL, truncation_side=default_side)
-    tokenizer.max_chars_per_token = 128
+    tokenizer.max_chars_per_token = 1024
     params = TokenizeParams(2048, truncate_prompt_tokens=keep, truncation_side=side)
-    cut_text_before_tokenizing()
+    prepare_text_for_tokenizing()
     part = params.apply_pre_tokenization(tokenizer, {"prompt": TEXT})["prompt"]
     assert len(part) < len(TEXT) / 4
 

@@ -38,6 +38,7 @@ class FakeFrontend(Frontend):
         client: Any = SimpleNamespace(availability=SimpleNamespace(), vllm_config=CONFIG)
         api: Any = ApiServer(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(tls=None)), client, Mock())
         api._auth, api._gates, api._size_limits = SimpleNamespace(), Mock(), SimpleNamespace()
+        api._sandboxes = Mock()
         api._proxy = ControlProxy(cast(ASGIApp, None), str(control), api.render_local_metrics, api._serving_status)
         api._server = uvicorn.Server(uvicorn.Config("no.app:app"))
         self.api = self._api = api
@@ -118,7 +119,7 @@ def tls_server(monkeypatch, tmp_path):
     api = ApiServer(
         None, SimpleNamespace(tls=(tls := TlsConfig(str(cert), str(key), str(cert)))), Mock(vllm_config=CONFIG), Mock()
     )
-    api._auth = api._gates = api._size_limits = Mock()
+    api._auth = api._gates = api._size_limits = api._sandboxes = Mock()
     api._server = uvicorn.Server(uvicorn.Config(lambda: None, log_config=None, **tls.uvicorn_options))
     api._server.config.load()
     return api

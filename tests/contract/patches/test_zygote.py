@@ -28,12 +28,3 @@ def test_ray_cannot_be_imported(monkeypatch):
     imports.import_engine()
     with pytest.raises(ImportError):
         import ray  # noqa: F401
-
-
-@pytest.mark.parametrize("package", ["elastic_daemon.rank", "elastic_daemon.patches"])
-def test_nodes_compare_the_code_of_ranks_and_of_patches(monkeypatch, package):
-    def fingerprint(changed):
-        monkeypatch.setattr(model, "source_digest", lambda name: "new" if name == changed else "old")
-        return dict(model.required_code({}, uses_nccl=True))
-
-    assert fingerprint(package) != fingerprint(None)

@@ -1,5 +1,7 @@
 """Large requests are validated and rendered in a sandbox, with the same results as small ones."""
 
+import contextlib
+import json
 import os
 import signal
 
@@ -7,6 +9,7 @@ import httpx
 import pytest
 
 from elastic_daemon.frontend.middleware.json_body import LARGE_BODY_BYTES
+from tests.e2e.cluster import under_load
 
 pytestmark = [pytest.mark.e2e, pytest.mark.newer_vllm]
 
@@ -82,3 +85,39 @@ def test_idle_sandbox_that_was_killed_is_replaced(cluster):
         os.kill(pid, signal.SIGKILL)
     cluster.wait_for(lambda: set(killed).isdisjoint(cluster.descendants()))
     assert post_small_and_large(cluster, "/tokenize", {"prompt": QUESTION})[1].status_code == 200
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
+def test_lost_sandbox_zygote_costs_no_request(cluster, number):
+    front_end, [zygote] = cluster.find_processes("front end"), cluster.find_processes("sandbox zygote")
+    with under_load(cluster):
+        os.kill(zygote, number)
+        for pid in cluster.find_processes("sandbox"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        assert post_small_and_large(cluster, "/tokenize", {"prompt": QUESTION})[1].status_code == 200
+    cluster.wait_for(lambda: zygote not in cluster.descendants())
+    assert cluster.find_processes("front end") == front_end
+
+
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages"])
+@pytest.mark.parametrize(("turns", "text"), [(1, "add 1 + 2 " * 1_600_000), (200_000, "1")], ids=["text", "turns"])
+def test_what_exceeds_the_context_gets_the_error_on_which_agents_compact(cluster, path, turns, text):
+    content = {"model": "tiny-moe", "messages": [{"role": "user", "content": text}] * turns, **GREEDY}
+    response = httpx.post(cluster.url + path, json=content, timeout=120)
+    assert response.status_code == 400 and "maximum context length" in response.text
+
+
+@pytest.mark.parametrize("padding", [0, LARGE_BODY_BYTES])
+def test_half_an_emoji_is_a_replacement_character(cluster, padding):
+    def tokenize(text):
+        body = json.dumps({"messages": [{"role": "user", "content": text}]}) + " " * padding
+        response = httpx.post(f"{cluster.url}/tokenize", content=body, headers={"Content-Type": "application/json"})
+        return response.raise_for_status().json()["tokens"]
+
+    assert tokenize("out \ud83d") == tokenize("out \ufffd")
+
+
+def test_websocket_handshake_gets_426(cluster):
+    headers = {"Connection": "Upgrade", "Upgrade": "WebSocket"}
+    assert httpx.get(f"{cluster.url}/v1/responses", headers=headers).status_code == 426

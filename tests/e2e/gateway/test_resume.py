@@ -76,6 +76,7 @@ def edit_body(**fields):
         pytest.param(edit_body(prompt="another prompt"), id="other prompt"),
         pytest.param(edit_body(return_token_ids=True), id="other format"),
         pytest.param(edit_body(max_tokens=-1), id="refused"),
+        pytest.param(edit_body(max_tokens=1), id="already too long"),
         pytest.param(
             lambda journal, body: (journal[:8] + bytes([journal[8] ^ 1]) + journal[9:], body), id="other weights"
         ),

@@ -7,7 +7,6 @@ import subprocess
 import threading
 
 import pytest
-from structlog.testing import capture_logs
 
 from elastic_daemon.checkpoint import file_identity
 from elastic_daemon.checkpoint.file_identity import identify_files
@@ -29,10 +28,14 @@ def make_model_info(model):
     return ModelInfo("m", 16, 8, directory=str(model), files=identify_files(str(model)))
 
 
+async def no_error(directory):
+    return None
+
+
 class Monitor(CheckpointMonitor):
     def __init__(self, model_info):
         self.errors = []
-        super().__init__(model_info, lambda status: self.errors.append(status.error))
+        super().__init__(model_info, lambda status: self.errors.append(status.error), no_error)
 
     async def find_error(self):
         await self.check()
@@ -44,20 +47,6 @@ async def test_unchanged_files_are_not_opened(model, monkeypatch):
     os.utime(model / "config.json", (1, 1))
     assert not await monitor.find_error()
     monkeypatch.setattr(file_identity, "open", None, raising=False)
-    assert not await monitor.find_error()
-
-
-async def test_changed_mtime_is_logged_once_with_its_fix(model):
-    monitor = Monitor(make_model_info(model))
-    for name in SHARDS:
-        os.utime(model / name, (1, 1))
-    with capture_logs() as logs:
-        assert "4 more" in await monitor.find_error()
-        assert await monitor.find_error()
-    first, *dates = logs
-    assert first["event"] == "checkpoint_unusable"
-    assert [entry["file"] for entry in dates] == SHARDS
-    await asyncio.to_thread(subprocess.check_call, ["sh", "-ec", "\n".join(entry["if_same_bytes"] for entry in dates)])
     assert not await monitor.find_error()
 
 
@@ -96,7 +85,7 @@ async def test_files_are_compared_with_their_state_at_startup(model):
     model_infos = [None, make_model_info(model)]
     (model / SHARDS[0]).unlink()
     reports = asyncio.Queue()
-    watch = watch_checkpoint(lambda: model_infos.pop(0) if model_infos else None, reports.put_nowait, 0.001)
+    watch = watch_checkpoint(lambda: model_infos.pop(0) if model_infos else None, reports.put_nowait, no_error, 0.001)
     task = asyncio.create_task(watch)
     assert SHARDS[0] in (await asyncio.wait_for(reports.get(), 30)).error
     task.cancel()

@@ -11,7 +11,6 @@ from elastic_daemon.cli.drill.corruption import choose_rank
 from elastic_daemon.cli.drill.corruption_report import CorruptionResult, Finding, StreamCounts, render_corruption_result
 from elastic_daemon.cli.drill.load import make_cacheable_prompts, make_prompts
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.wire.corruption_fault import Corruption
 from tests.unit.cli.drill_stream import options, stream
 from training.data import solve
 
@@ -70,13 +69,11 @@ def test_report_names_the_place_and_the_wrong_tokens() -> None:
     assert all(part in output.get() for part in ("rank 1", "GPU-b", "experts.w2[3]", "2.50 s", "2 wrong tokens"))
 
 
-def test_any_active_rank_can_be_chosen_but_an_audit_needs_three() -> None:
-    assert choose_rank([0], options(), Corruption()) == 0
-    assert choose_rank([0, 1, 2], options("--kill", "2"), Corruption("arithmetic")) == 2
+def test_any_active_rank_can_be_chosen() -> None:
+    assert choose_rank([0], options()) == 0
+    assert choose_rank([0, 1, 2], options("--kill", "2")) == 2
     with pytest.raises(ConfigError, match="--kill"):
-        choose_rank([0, 1], options("--kill", "2"), Corruption())
-    with pytest.raises(ConfigError, match="--damage"):
-        choose_rank([0, 1], options(), Corruption("arithmetic"))
+        choose_rank([0, 1], options("--kill", "2"))
 
 
 def test_cacheable_prompts_begin_with_the_correct_answer() -> None:

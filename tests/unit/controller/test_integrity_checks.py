@@ -111,7 +111,7 @@ def test_outvoted_rank_is_restarted(lasting: bool) -> None:
     actions = answer(shell, {1: WRONG} if lasting else {})
     (event,) = events("corruption_detected", actions)
     assert (event["gpu"], event["cause"], event["action"], event["cache_generation"]) == (B, "audit", "restart", 1)
-    assert event["last_good_at"] == "1970-01-01T00:00:01.000+00:00"
+    assert event["last_good_at"] == "1969-12-31T23:59:57.000+00:00", "the start of its last clean check"
     assert killed(actions) == [1] and not of(p.CheckFinished, actions)
 
 
@@ -133,20 +133,35 @@ def test_repeated_wrong_arithmetic_excludes_a_needed_gpu() -> None:
 
 
 @pytest.mark.parametrize(("policy", "wrong"), [(SINGLE, [0]), (TIGHT, [1]), (CHECKING, [2, 3])])
-def test_vote_without_a_majority_removes_nothing(policy, wrong: list[int]) -> None:
+def test_rank_that_leaves_its_own_earlier_result_is_restarted_without_a_majority(policy, wrong: list[int]) -> None:
     shell = audited(serving(policy))
     shell.send(p.CheckRequested(1))
-    actions = answer(shell, dict.fromkeys(wrong, WRONG))
-    assert [event["ranks"] for event in events("audit_inconclusive", actions)] == [wrong]
-    assert of(p.CheckFinished, actions) and not killed(actions)
-    assert [rank for rank in shell.serving if shell.state(rank) is RankState.SUSPECT] == wrong
-    assert not checked(shell, wrong[0], audit=WRONG) and shell.controller.next_deadline() is None
-    shell.command(p.RankOperation.RELEASE, wrong[0])
-    assert shell.state(wrong[0]) is RankState.ACTIVE
+    assert killed(answer(shell, dict.fromkeys(wrong, WRONG))) == wrong
+
+
+def test_restarted_rank_that_still_computes_wrongly_never_joins() -> None:
+    shell = audited(serving(replace(TIGHT, restore=True), GPUS[:2]))
+    checked(shell, 1, audit=WRONG)
+    answer(shell, {1: WRONG})
+    respond(shell).send(p.Tick(), after=1.0)
+    actions = shell.send(p.RankReady(*shell.identity(1), 1, (), audits=(WRONG,)))
+    assert killed(actions) == [1] and barred(shell) == {B}
+    assert events("corruption_detected", actions)[0]["cache_generation"] == 1, "it has computed no step"
+
+
+def test_two_ranks_that_never_agreed_become_suspect() -> None:
+    shell = serving(TIGHT)
+    checked(shell, 0)
+    checked(shell, 1, audit=WRONG)
+    actions = answer(shell, {1: WRONG})
+    assert [event["ranks"] for event in events("audit_inconclusive", actions)] == [[0, 1]] and not killed(actions)
+    assert not checked(shell, 1, audit=WRONG) and shell.controller.next_deadline() is None
+    shell.command(p.RankOperation.RELEASE, 1)
+    assert shell.state(1) is RankState.ACTIVE
 
 
 def test_third_rank_settles_the_vote() -> None:
-    shell = audited(serving(TIGHT))
+    checked(shell := serving(TIGHT), 0)
     checked(shell, 1, audit=WRONG)
     answer(shell, {1: WRONG})
     shell.scale(3)

@@ -190,7 +190,7 @@ def test_light_rank_is_filled_from_its_peers() -> None:
     assert all(len(set(layer)) == POLICY.slots for layer in shell.expert_map(2))
 
 
-@pytest.mark.parametrize(("state", "lost"), [("other scales", ()), ("scales", (0, 1, 3))])
+@pytest.mark.parametrize(("state", "lost"), [("other scales", ()), ("other scales", (0, 1, 3))])
 def test_light_rank_starts_again_in_full_unless_its_peers_confirm_its_state(state, lost) -> None:
     (shell := restarting_light()).exited(*lost)
     assert [kill.rank for kill in of(p.KillRank, light_ready(shell, 2, state))] == [2]
@@ -201,3 +201,11 @@ def test_light_rank_starts_again_in_full_unless_its_peers_confirm_its_state(stat
 def test_rank_starts_in_full_without_respreads() -> None:
     (start,) = of(p.StartRank, degraded().tick())
     assert not start.is_light
+
+
+def test_light_rank_whose_peers_have_died_stays_and_loads_the_rest() -> None:
+    (shell := restarting_light()).exited(0, 1, 3)
+    assert not of(p.KillRank, light_ready(shell, 2, "scales"))
+    incarnation = shell.incarnation(2)
+    shell.settle()
+    assert shell.controller.status is Status.OK and shell.incarnation(2) == incarnation

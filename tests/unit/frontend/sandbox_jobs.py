@@ -56,12 +56,27 @@ def kill_itself(_):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-if __name__ == "__main__":
-    from elastic_daemon.frontend.sandbox.zygote import start_zygote
+def spin(_, seconds):
+    end = time.process_time() + seconds
+    while time.process_time() < end:
+        pass
+    return seconds
+
+
+if __name__ == "__main__":  # in place of the node's zygote
+    from elastic_daemon.frontend.sandbox.launcher import serve_zygote_request
+    from elastic_daemon.frontend.sandbox.zygote import run_zygote
+    from elastic_daemon.node.processes.fork import fork
     from elastic_daemon.node.processes.startup import disable_core_dumps
 
     disable_core_dumps()
-    test = socket.socket(fileno=int(sys.argv[1]))
-    with start_zygote(lambda: {"number": 40}, inherited=[test]) as zygote:
-        socket.send_fds(test, [b"\0"], [zygote.fileno()])
-    os.wait()
+    launcher, zygotes = socket.socket(fileno=int(sys.argv[1])), []
+
+    def replace_zygote(requests):
+        while zygotes:
+            zygotes[0].send_signal(signal.SIGKILL)
+            zygotes.pop().wait()
+        zygotes.append(fork(None, lambda: run_zygote(requests, lambda: {"number": 40}), close=[launcher]))
+
+    while serve_zygote_request(launcher, replace_zygote):
+        pass

@@ -222,8 +222,8 @@ async def test_complex_body_is_rejected_while_uploading() -> None:
         probing = asyncio.create_task(keep_probing(http))
         rejected = await http.post("/v1/completions", content=huge_body)
         probing.cancel()
-        assert (rejected.status_code, rejected.json()["error"]["code"]) == (413, 413)
-        assert "2097152 values" in rejected.text
+        assert (rejected.status_code, rejected.json()["error"]["code"]) == (400, 400)
+        assert "2097152 values" in rejected.text and "maximum context length" in rejected.text
         deep = await http.post("/v1/completions", content=b"[" * 1000 + b"]" * 1000)
         assert (deep.status_code, numbers_in(deep.json()["error"]["message"])) == (413, [128])
         assert (await http.post("/v1/completions", json={"prompt": [7] * 200_000})).is_success

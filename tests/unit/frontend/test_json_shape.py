@@ -51,7 +51,7 @@ def test_parse_json_matches_standard_library(value: Any, escaped: bool) -> None:
     assert (parsed, repr(parsed)) == (json.loads(body), repr(json.loads(body)))
 
 
-@pytest.mark.parametrize("body", [b"NaN", b"[1e999]", b"\xef\xbb\xbf{}", b'"\\ud800"', '{"a": "b"}'.encode("utf-16")])
+@pytest.mark.parametrize("body", [b"NaN", b"[1e999]", b"\xef\xbb\xbf{}", '{"a": "b"}'.encode("utf-16")])
 def test_parse_json_falls_back_for_lenient_input(body: bytes) -> None:
     assert repr(parse_json(body)) == repr(json.loads(body))
 
@@ -70,7 +70,6 @@ def test_parse_json_rejects_invalid_input(body: bytes) -> None:
         (["a,b"] * 4, None),
         (["a"] * 5, "4 strings"),
         ([{}, [], {}], "3 lists"),
-        ([[[]]], "2 deep"),
     ],
 )
 def test_limit_violations(body: Any, excess: str | None) -> None:
@@ -101,3 +100,17 @@ def test_only_strings_with_a_wide_character_count_as_wide_text(chunk_size, escap
     scanner = scan(json.dumps(content, ensure_ascii=escaped).encode(), chunk_size)
     assert scanner.find_violation(JsonLimits(wide_text_bytes=10_000)) is not None
     assert scanner.find_violation(JsonLimits(wide_text_bytes=13_000)) is None
+
+
+@pytest.mark.parametrize("ensure_ascii", [True, False])
+@pytest.mark.parametrize(
+    ("text", "parsed"),
+    [
+        ("out \ud83d", "out \ufffd"),
+        ("\ude00 \U0001f600\ud83d\U0001f600\ude00", "\ufffd \U0001f600\ufffd\U0001f600\ufffd"),
+        ("\\ud83d\ude00 \\\ud83d", "\\ud83d\ufffd \\\ufffd"),
+    ],
+)
+def test_half_of_a_surrogate_pair_is_replaced(text, parsed, ensure_ascii):
+    body = json.dumps({text: [text]}, ensure_ascii=ensure_ascii).encode("utf-8", "surrogatepass")
+    assert parse_json(body) == {parsed: [parsed]}

@@ -89,12 +89,6 @@ async def test_expensive_request_gets_a_short_error(content):
     assert response.status_code == 400 and len(response.content) < 500
 
 
-@pytest.mark.parametrize("fields", [{"bad_words": ["\ud83d"]}, {"metadata": {"a": "\ud83d"}}, {"\ud83d": 1}])
-async def test_lone_surrogate_is_refused(fields):
-    assert (await post({"input": "a", **fields})).status_code == 400
-    assert (await post({"input": "a", "stop": "\U0001f600", "seed": 2**70, "top_p": float("nan")})).is_success
-
-
 async def test_headers_count():
     headers = {"tracestate": "r" * 60_000}
     assert (await post({"prompt": "a", "n": 16}, headers)).is_success

@@ -1,6 +1,7 @@
 """A job that exceeds a limit, crashes or is abandoned ends only its own sandbox."""
 
 import asyncio
+import signal
 import socket
 import subprocess
 import sys
@@ -9,7 +10,12 @@ import psutil
 import pytest
 
 from elastic_daemon.frontend.sandbox.jobs import SandboxLimits
-from elastic_daemon.frontend.sandbox.pool import JobTooExpensiveError, SandboxPool, SandboxUnavailableError
+from elastic_daemon.frontend.sandbox.pool import (
+    MAX_SANDBOXES,
+    JobTooExpensiveError,
+    SandboxPool,
+    SandboxUnavailableError,
+)
 from elastic_daemon.frontend.sandbox.process import MAX_RETAINED_BYTES
 from tests.support.documents import ROOT
 from tests.unit.frontend import sandbox_jobs as jobs
@@ -20,12 +26,11 @@ MEMORY = 256 << 20
 
 
 @pytest.fixture
-def pool():
-    ours, theirs = socket.socketpair()
+async def pool():
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     command = [sys.executable, "-m", jobs.__name__, str(theirs.fileno())]
-    with ours, theirs, subprocess.Popen(command, pass_fds=[theirs.fileno()], cwd=ROOT):
-        _, (fd,), _, _ = socket.recv_fds(ours, 1, 1)
-        pool = SandboxPool(socket.socket(fileno=fd), SandboxLimits(30, MEMORY))
+    with theirs, subprocess.Popen(command, pass_fds=[theirs.fileno()], cwd=ROOT), ours:  # noqa: ASYNC220
+        pool = SandboxPool(ours, SandboxLimits(30, MEMORY))
         yield pool
         pool.close()
 
@@ -84,3 +89,35 @@ async def test_slow_job_delays_no_other_and_dies_when_cancelled(pool, tmp_path):
 async def test_sandbox_that_has_grown_is_replaced(pool):
     grown = await pool.run("a", jobs.retain, MAX_RETAINED_BYTES + (8 << 20))
     assert await pool.run("a", jobs.pid) != grown
+
+
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
+async def test_zygote_that_dies_or_hangs_costs_no_job(pool, signum):
+    sandbox = psutil.Process(await pool.run("a", jobs.pid))
+    zygote, before = sandbox.parent(), sandbox.cpu_times().user
+    running = asyncio.create_task(pool.run("a", jobs.spin, 0.5))
+    await wait_until(lambda: sandbox.cpu_times().user > before)
+    zygote.send_signal(signum)
+    assert await asyncio.gather(running, pool.run("a", jobs.add_to_state, 2)) == [0.5, 42]
+    await wait_until(lambda: not zygote.is_running())
+
+
+async def test_stopped_sandbox_is_replaced(pool):
+    psutil.Process(stopped := await pool.run("a", jobs.pid)).suspend()
+    assert await pool.run("a", jobs.pid) != stopped
+
+
+@pytest.mark.parametrize("client", [None, "another"])
+async def test_short_job_passes_a_burst_of_endless_ones(pool, client):
+    endless = [asyncio.create_task(pool.run("a", jobs.spin_in_native_code)) for _ in range(5 * MAX_SANDBOXES)]
+    await wait_until(lambda: pool.num_waiting == 4 * MAX_SANDBOXES)
+    assert await pool.run("a", jobs.add_to_state, 2, client=client) == 42
+    assert not any(task.done() for task in endless)
+    for task in endless:
+        task.cancel()
+    await wait_until(lambda: not pool.num_waiting)
+
+
+async def test_job_that_gave_way_finishes_later(pool):
+    count = MAX_SANDBOXES + 2
+    assert await asyncio.gather(*(pool.run("a", jobs.spin, 0.5) for _ in range(count))) == [0.5] * count

@@ -123,16 +123,14 @@ def test_later_watchdog_child_runs_original_code(tmp_path: Path) -> None:
     assert run_program(tmp_path, program) == "old\nold\n"
 
 
-def test_digest_covers_pinned_sources(tmp_path):
-    (tmp_path / "kept" / "rank").mkdir(parents=True)
-    for name in ("__init__", "other", "rank/__init__", "rank/core"):
-        (tmp_path / "kept" / f"{name}.py").write_text(OLD)
+def test_pinned_sources_are_read_from_memory(tmp_path):
+    (tmp_path / "kept").mkdir()
+    (tmp_path / "kept" / "__init__.py").write_text(OLD)
     program = """
         from pathlib import Path
-        from elastic_daemon.node.processes.installed_code import source_digest, pin_sources
+        from elastic_daemon.node.processes.installed_code import read_sources, pin_sources
         pin_sources("kept")
-        Path("kept/{}.py").write_text("new = 1")
-        print(source_digest("kept.rank"))
+        Path("kept/__init__.py").write_text("new = 1")
+        print(read_sources()["kept"].decode(), end="")
     """
-    first, second, third = (run_program(tmp_path, program.format(name)) for name in ("other", "rank/core", "other"))
-    assert first == second != third
+    assert run_program(tmp_path, program) == OLD

@@ -235,7 +235,9 @@ def test_pods_are_restricted(values: str) -> None:
         assert spec["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
         assert context["readOnlyRootFilesystem"] and not context["allowPrivilegeEscalation"]
         assert context["capabilities"] == {"drop": ["ALL"]}
-        assert spec.get("automountServiceAccountToken", True) == (name == "head")
+        assert spec.get("automountServiceAccountToken", True) == (
+            name == "head" or (bool(of_kind(values, "Lease")) and name == "daemon")
+        )
     [policy] = of_kind(values, "NetworkPolicy")
     assert selected(values, policy["spec"]["ingress"][0]["from"][0]["podSelector"]["matchLabels"]) == set(pods(values))
 

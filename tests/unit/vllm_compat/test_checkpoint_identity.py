@@ -4,7 +4,6 @@ import io
 import json
 import os
 import shutil
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -41,7 +40,6 @@ def test_unchanged_checkpoint_verifies(model: Path) -> None:
     (model / "eval_results.json").write_text("{}")
     checkpoint.verify_all()
     checkpoint.verify_metadata()
-    checkpoint.verify_file(str(model / "model.safetensors"))
 
 
 def test_retargeted_symlink_does_not_affect_the_pinned_directory(tmp_path: Path, model: Path) -> None:
@@ -56,16 +54,10 @@ def test_retargeted_symlink_does_not_affect_the_pinned_directory(tmp_path: Path,
     assert identify_checkpoint(str(current)) != checkpoint
 
 
-def flip_one_bit(model: Path) -> None:
-    """Change the weights but keep the size and the header."""
-    weights = (model / "model.safetensors").read_bytes()
-    overwrite(model / "model.safetensors", weights[:-1] + bytes([weights[-1] ^ 1]))
-
-
 @pytest.mark.parametrize(
     ("change", "message", "is_metadata"),
     [
-        (flip_one_bit, r"model\.safetensors ", False),
+        (lambda m: overwrite(m / "model.safetensors", bytes(16)), r"model\.safetensors ", False),
         (lambda m: (m / "model.safetensors").unlink(), r"model\.safetensors ", False),
         (lambda m: shutil.copy(m / "model.safetensors", m / "more.safetensors"), r"more\.safetensors ", False),
         (lambda m: overwrite(m / "config.json", b"{}"), r"config\.json ", True),
@@ -87,54 +79,12 @@ def test_changed_file_is_named(model: Path, change: Callable[[Path], object], me
         checkpoint.verify_metadata()
 
 
-def test_single_file_is_verified(model: Path) -> None:
-    checkpoint, weights = identify_checkpoint(str(model)), model / "model.safetensors"
-    flip_one_bit(model)
-    with pytest.raises(CheckpointChangedError, match=r"model\.safetensors .*restart"):
-        checkpoint.verify_file(str(weights))
-    weights.unlink()
-    with pytest.raises(CheckpointChangedError, match="No such file"):
-        checkpoint.verify_file(str(weights))
-
-
-def test_metadata_files_may_have_any_mtime(model: Path) -> None:
+def test_files_may_have_any_mtime(model: Path) -> None:
     checkpoint = identify_checkpoint(str(model))
-    for name in ("config.json", "tokenizer.json"):
+    for name in ("config.json", "tokenizer.json", "model.safetensors"):
         os.utime(model / name, (1, 1))
     checkpoint.verify_metadata()
     checkpoint.verify_all()
-
-
-@pytest.mark.parametrize("cut_ns", [123_456_700, 123_456_000, 123_000_000, 0])
-def test_mtime_of_weights_may_lose_precision(model: Path, cut_ns: int) -> None:
-    weights, second_ns = model / "model.safetensors", 1_700_000_000 * 10**9
-    os.utime(weights, ns=(0, second_ns + 123_456_789))
-    checkpoint = identify_checkpoint(str(model))
-    os.utime(weights, ns=(0, second_ns + cut_ns))
-    checkpoint.verify_all()
-    checkpoint.verify_file(str(weights))
-    os.utime(weights, ns=(0, second_ns + 10**9))
-    with pytest.raises(CheckpointChangedError):
-        checkpoint.verify_file(str(weights))
-
-
-def test_suggested_command_for_a_changed_mtime_works(model: Path) -> None:
-    model = model.rename(model.with_name("it's a model"))
-    checkpoint, weights = identify_checkpoint(str(model)), model / "model.safetensors"
-    for verify in (checkpoint.verify_all, lambda: checkpoint.verify_file(str(weights))):
-        os.utime(weights, (1, 1))
-        with pytest.raises(CheckpointChangedError, match="`touch ") as caught:
-            verify()
-        subprocess.run(["sh", "-c", str(caught.value).split("`")[1]], check=True, env={**os.environ, "TZ": "XYZ-9"})
-        verify()
-
-
-def test_no_command_is_suggested_if_the_header_changed(model: Path) -> None:
-    checkpoint, weights = identify_checkpoint(str(model)), model / "model.safetensors"
-    overwrite(weights, weights.read_bytes().replace(b"weight", b"wEight", 1))
-    with pytest.raises(CheckpointChangedError, match=r"model\.safetensors") as caught:
-        checkpoint.verify_file(str(weights))
-    assert "touch" not in str(caught.value)
 
 
 def test_verification_reads_only_the_headers(tmp_path, monkeypatch):

@@ -16,12 +16,17 @@
 {{/* Of workers and the single pod. Empty for the namespace's default. */}}
 {{- define "elastic-daemon.serviceAccountName" -}}
 {{- with .Values.serviceAccount }}
-{{- .name | default (ternary (include "elastic-daemon.name" $) "" (not (empty (or .create .annotations)))) }}
+{{- .name | default (ternary (include "elastic-daemon.name" $) "" (not (empty (or .create .annotations (include "elastic-daemon.sharesCommit" $))))) }}
 {{- end }}
 {{- end }}
 
 {{- define "elastic-daemon.url" -}}
 http://{{ include "elastic-daemon.name" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}
+{{- end }}
+
+{{/* Not empty if independent pods must agree on the commit of a Hugging Face model. */}}
+{{- define "elastic-daemon.sharesCommit" -}}
+{{- if and (not .Values.gpusPerNode) (gt (int .Values.replicas) 1) .Values.model (not (hasPrefix "/" .Values.model)) }}true{{ end }}
 {{- end }}
 
 {{/* Not empty if clients connect through gateways. */}}
@@ -155,6 +160,9 @@ strategy:
 - --admin-key-file=/etc/elastic-daemon/admin-key
 {{- if include "elastic-daemon.hasGateways" . }}
 - --gateway-key=/etc/elastic-daemon/gateway-key
+{{- end }}
+{{- if include "elastic-daemon.sharesCommit" . }}
+- --commit-lease={{ include "elastic-daemon.name" . }}-commit
 {{- end }}
 - --shutdown-timeout={{ int .Values.timeouts.shutdown }}
 - --hold-timeout={{ int .Values.timeouts.hold }}

@@ -89,7 +89,7 @@ spec:
   {{- if eq .component "head" }}
   serviceAccountName: {{ include "elastic-daemon.name" $ }}-head
   {{- else }}
-  automountServiceAccountToken: false
+  automountServiceAccountToken: {{ not (empty (include "elastic-daemon.sharesCommit" $)) }}
   {{- with include "elastic-daemon.serviceAccountName" $ }}
   serviceAccountName: {{ quote . }}
   {{- end }}

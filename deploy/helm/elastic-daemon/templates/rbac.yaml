@@ -1,12 +1,35 @@
 {{- $name := include "elastic-daemon.name" . }}
 {{- $account := .Values.serviceAccount }}
-{{- if or $account.create (and $account.annotations (not $account.name)) }}
+{{- if or $account.create (and (or $account.annotations (include "elastic-daemon.sharesCommit" .)) (not $account.name)) }}
 {{- $metadata := include "elastic-daemon.metadata" (list . "") | fromYaml }}
 {{- $_ := set $metadata "name" (include "elastic-daemon.serviceAccountName" .) }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata: {{- set $metadata "annotations" ($account.annotations | default dict) | toYaml | nindent 2 }}
+{{- end }}
+{{- if include "elastic-daemon.sharesCommit" . }}
+---
+# The first pod records its commit here, and later ones serve that. It goes with the release.
+apiVersion: coordination.k8s.io/v1
+kind: Lease
+metadata:
+  {{- include "elastic-daemon.metadata" (list . "-commit") | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "elastic-daemon.metadata" (list . "-commit") | nindent 2 }}
+rules:
+  - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [{{ $name }}-commit], verbs: [get, update]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "elastic-daemon.metadata" (list . "-commit") | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-commit}
+subjects:
+  - {kind: ServiceAccount, name: {{ include "elastic-daemon.serviceAccountName" . | quote }}, namespace: {{ quote .Release.Namespace }}}
 {{- end }}
 {{- if .Values.gpusPerNode }}
 ---

@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import hashlib
 import os
 import resource
 import struct
@@ -40,13 +39,8 @@ def random_weights(seed: int = 0) -> dict[str, torch.Tensor]:
     return weights | {"c_up": torch.rand(7, 3), "d_down": torch.rand(3, 7).bfloat16()}
 
 
-@pytest.fixture(params=["xxhash.xxh3_128", "blake3.blake3"])
-def copies(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> HostCopies:
-    """Host copies with each supported digest."""
-    module, _, name = request.param.partition(".")
-    digest = getattr(pytest.importorskip(module), name)
-    monkeypatch.setattr(host_copy_files, "new_hasher", digest)
-    monkeypatch.setattr(host_copy_files, "DIGEST_BYTES", len(digest().digest()))
+@pytest.fixture
+def copies(tmp_path: Path) -> HostCopies:
     return HostCopies(tmp_path, "model bfloat16", "rank-0")
 
 
@@ -172,16 +166,6 @@ def test_bit_flip_in_any_byte_is_detected(copies: HostCopies, out: torch.Tensor 
                 assert checksums_match() == (digests_behind == 1)
             os.pwrite(file.fileno(), bytes([byte]), offset)
     assert_same(copies.read(0, 0, random_weights(), out), random_weights())
-
-
-def test_copy_with_other_digest_algorithm_is_a_header_mismatch(
-    copies: HostCopies, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Such a copy is not corrupt: its writer had other packages installed."""
-    copies.write(0, 0, random_weights())
-    monkeypatch.setattr(host_copy_files, "new_hasher", hashlib.sha256)
-    with pytest.raises(HostCopyUnusable, match="header"):
-        copies.read(0, 0, random_weights())
 
 
 @pytest.mark.parametrize(

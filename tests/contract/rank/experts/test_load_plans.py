@@ -14,13 +14,15 @@ from safetensors.torch import save_file
 from vllm.config.load import LoadConfig
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.node.weight_digests import DigestCache
 from elastic_daemon.rank.experts import checkpoint, direct_load, restore
 from elastic_daemon.rank.experts import slots as expert_slots
 from elastic_daemon.rank.experts.checkpoint import CheckpointExpertReader, ExpertTensorIndex
 from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 from elastic_daemon.rank.integrity.weights import WeightChecker
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError, identify_checkpoint
+from elastic_daemon.rank.loaded_checkpoint import LoadedCheckpoint
+from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
 from tests.contract.rank.experts.fake_layer import FakeLayer
 from tests.support import fork_server
 
@@ -72,8 +74,10 @@ def prepare(tmp_path, monkeypatch):
         names = [f"{layer}.{expert}.{name}" for layer in range(LAYERS) for expert in experts for name in ("w1", "w3")]
         tensors = {name: 1 + torch.rand(shape) for name in names} | (other or {})
         save_file(tensors, tmp_path / "model.safetensors", {"format": "pt"})
+        loaded = LoadedCheckpoint({str(tmp_path / "model.safetensors"): "model"}, DigestCache(tmp_path), lambda: None)
+        loaded.confirm()
         for module in (checkpoint, direct_load):
-            monkeypatch.setattr(module, "verify_checkpoint_file", identify_checkpoint(str(tmp_path)).verify_file)
+            monkeypatch.setattr(module, "verify_checkpoint_file", loaded.verify)
         monkeypatch.setattr(direct_load, "build_replay_plans", lambda *_: {})  # needs real layers
         slots = FakeKernelSlots(tmp_path, tensors, kernel)
         return slots, DirectLoader.create(slots, EXPERT_MAP, 1)

@@ -3,7 +3,6 @@
 import asyncio
 import base64
 import os
-import shutil
 import subprocess
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,7 +31,6 @@ from elastic_daemon.head.supervisor.process import Supervisor
 from elastic_daemon.head.supervisor.rank_link import make_exit_event
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.sources import SettingsSources
-from elastic_daemon.vllm_compat.checkpoint.identity import compute_content_digest
 from elastic_daemon.wire import agent_messages as m
 from elastic_daemon.wire import node_messages as n
 from elastic_daemon.wire.codec import encode
@@ -602,25 +600,6 @@ async def test_heartbeat_writes_only_valid_pages(harness: Harness, tmp_path: Pat
     with HeartbeatReader(page_path(harness.directory, 7)) as reader:
         assert reader.read().rank == 2
     assert not page_path(harness.directory, 8).exists()
-
-
-def change_weights(model: Path) -> None:
-    weights = bytearray((model / "model.safetensors").read_bytes())
-    half = len(weights) // 2
-    weights[half:] = bytes(byte ^ 1 for byte in weights[half:])
-    (model / "model.safetensors").write_bytes(weights)
-
-
-def change_tokenizer(model: Path) -> None:
-    (model / "tokenizer.json").write_text("{}")
-
-
-@pytest.mark.parametrize("change", [change_weights, change_tokenizer])
-def test_model_digest_depends_on_content_not_location(tmp_path: Path, change: Callable[[Path], None]) -> None:
-    shutil.copytree(BUNDLED, tmp_path / "copy", copy_function=shutil.copyfile)
-    assert compute_content_digest(str(tmp_path / "copy")) == compute_content_digest(str(BUNDLED))
-    change(tmp_path / "copy")
-    assert compute_content_digest(str(tmp_path / "copy")) != compute_content_digest(str(BUNDLED))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,47 @@
+"""No response that is running when corruption is found reaches its client as both wrong and successful."""
+
+import asyncio
+import json
+
+import httpx
+import pytest
+
+from elastic_daemon.wire.corruption_fault import Corruption
+from tests.chaos.integrity.corruption import corrupt, corruptible_cluster, wait_for_finding
+from tests.e2e.cluster import PROMPTS, Trigger, expected_streams, stream
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+
+TOKENS = 200
+
+
+@pytest.mark.parametrize("api_servers", ["1", pytest.param("2", marks=pytest.mark.newer_vllm)])
+def test_unsent_answers_are_generated_again_and_wrong_streams_end_with_an_error(socket_dir, api_servers):
+    prompts, expected = PROMPTS[:4], expected_streams(PROMPTS[:4], TOKENS)
+
+    async def complete(client, prompt):
+        body = {"prompt": prompt, "max_tokens": TOKENS, "temperature": 0, "ignore_eos": True}
+        return (await client.post("/v1/completions", json=body)).raise_for_status().json()
+
+    def damage_and_check():
+        """A drain begins with a whole check, which finds the damage before the responses end."""
+        corrupt(cluster, 1, Corruption("finite"))
+        httpx.post(f"{cluster.url}/ranks/1/drain", json={"wait": False}, timeout=60).raise_for_status()
+
+    async def run():
+        trigger = Trigger(damage_and_check, 40)
+        async with httpx.AsyncClient(base_url=cluster.url, timeout=300) as client:
+            answers = asyncio.gather(*(complete(client, prompt) for prompt in prompts))
+            streams = await asyncio.gather(*(stream(client, prompt, TOKENS, trigger) for prompt in prompts))
+            await trigger.done()
+            return await answers, streams
+
+    flags = "--data-parallel-size", "2", "--survive-losses", "1", "--api-server-count", api_servers
+    with corruptible_cluster(socket_dir, *flags) as cluster:
+        answers, streams = asyncio.run(run())
+        wait_for_finding(cluster, 1)
+    assert [answer["choices"][0]["text"] for answer in answers] == [one.text for one in expected]
+    assert {answer["usage"]["completion_tokens"] for answer in answers} == {TOKENS}
+    assert any(seen.error for seen in streams)
+    for seen, right in zip(streams, expected, strict=True):
+        assert json.loads(seen.error)["code"] == 500 if seen.error else seen.outcome == right.outcome
