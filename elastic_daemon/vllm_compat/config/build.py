@@ -193,7 +193,7 @@ def build_deployment(
 
 def _check_platform(device: str) -> None:
     """Check the vLLM version, the device and the environment, and prepare this process to be forked."""
-    check_version(device)
+    check_version()
     if not current_platform.device_type:
         raise ConfigError(f"--device {device}: vLLM found no device; check that `nvidia-smi` lists GPUs")
     if current_platform.device_type != device:
@@ -201,6 +201,7 @@ def _check_platform(device: str) -> None:
             f"--device {device}: the installed vLLM runs on {current_platform.device_type} on this machine; install "
             f"the build for {device}, or change --device"
         )
+    check_version(device)
     if device == "cuda" and not is_gpuless():
         _avoid_cuda_init()
         defaults.pin_triton_cache_dir()

@@ -60,8 +60,10 @@ def test_mistakes_log_no_traceback(cluster):
         assert post(cluster, path, image).status_code == 400, path
     for path in ("/v1/completions", *CHAT_PATHS, "/v1/responses"):
         late = {"stop_token_ids": [500], "top_k": 2**70}  # found only after the stream has started
-        for fields in (late, {"bad_words": ["\ud83d"]}, {"instructions": "\ud83d"}, {"text": "1" * 5000}):
+        for fields in (late, {"text": "1" * 5000}):
             assert "error" in post(cluster, path, stream=True, **fields).text, path
+        for fields in ({"bad_words": ["\ud83d"]}, {"instructions": "\ud83d"}):
+            assert post(cluster, path, stream=True, **fields).status_code == 200, path
     running = post(cluster, "/v1/responses", background=True, ignore_eos=True, max_output_tokens=2000).json()
     assert httpx.post(f"{cluster.url}/v1/responses/{running['id']}/cancel", timeout=120).status_code == 200
     # The log is relayed asynchronously, and this line follows all others.

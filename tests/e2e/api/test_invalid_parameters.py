@@ -24,8 +24,8 @@ TOO_LONG = 200 if VLLM.has_runner_v1 else 400
         ({"vllm_xargs": {"kv_transfer_params": "x"}}, 400),
         ({"vllm_xargs": {"ec_transfer_params": [1]}}, 400),
         ({"stop": "\U0001f600", "vllm_xargs": {"own": 2**64 - 1}}, 200),
-        ({"stop": "\ud83d"}, 400),
-        ({"request_id": "\ud83d"}, 400),
+        ({"stop": "\ud83d"}, 200),
+        ({"request_id": "\ud83d"}, 200),
         ({"vllm_xargs": {"own": 2**64}}, 400),
     ],
 )

@@ -156,7 +156,7 @@ def test_sigterm_kills_a_single_rank(cluster: Cluster) -> None:
     cluster.wait_for(lambda: len(cluster.active()) == 2)
 
 
-def test_node_with_different_weights_is_refused(
+def test_node_with_a_different_configuration_is_refused(
     cluster: Cluster, key: Path, head: str, model: Path, tmp_path: Path
 ) -> None:
     """Both nodes read the same path, so the test changes the file after the head node has loaded it."""
@@ -165,19 +165,19 @@ def test_node_with_different_weights_is_refused(
         command = ("serve", str(model), "--headless", *vllm_node_flags(head), "-dpr", "1")
         return Agent(tmp_path, key, "c", head, None, *command)
 
-    weights = model / "model.safetensors"
-    before = weights.read_bytes()
-    weights.write_bytes(before[: len(before) // 2] + bytes(byte ^ 1 for byte in before[len(before) // 2 :]))
+    config = model / "config.json"
+    before = config.read_bytes()
+    config.write_bytes(before.replace(b"{", b'{"changed": true,', 1))
     try:
         other = start_agent()
         assert other.process.wait(60) == 2
     finally:
-        weights.write_bytes(before)
+        config.write_bytes(before)
     (refused,) = cluster.events("host_refused")
     assert refused["host"] == socket.gethostname()
     assert refused["reason"] in other.log.read_text()
 
-    other = start_agent()  # the weights were the only cause
+    other = start_agent()  # that file was the only cause
     try:
         cluster.wait_for(lambda: refused["host"] in [event["host"] for event in cluster.events("host_joined")])
     finally:

@@ -73,4 +73,4 @@ def test_restarted_rank_stays_out_until_its_file_is_restored(lost):
     assert killed(actions) == [1] and "tensor expert " in events("weights_differ", actions)[0]["reason"]
     shell.send(p.Tick(), after=60.0)
     assert not killed(ready(shell, 1, GOOD))
-    assert of(p.SaveSnapshot, shell.actions)[-1].snapshot.weights == of(p.Publish, shell.actions)[-1].membership.weights
+    assert shell.snapshot.weights == of(p.Publish, shell.actions)[-1].membership.weights
