@@ -24,6 +24,12 @@ def iter_error_chain(error: BaseException | None, *, include_suppressed: bool = 
         error = error.__cause__ or (error.__context__ if include_suppressed or not error.__suppress_context__ else None)
 
 
+DISTRUST_REASON = (
+    "a GPU computed wrong values while it generated this response, so the tokens that were already sent may be wrong. "
+    "Discard them, and send the request again"
+)
+
+
 class ElasticError(Exception):
     """Base class of all errors that the daemon raises on purpose."""
 

@@ -22,12 +22,12 @@ from elastic_daemon.api.listeners import Listener, bind_private_listener, suppre
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S
+from elastic_daemon.errors import DISTRUST_REASON
 from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 from elastic_daemon.frontend.api_servers.pool import ApiServerPool
 from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
 from elastic_daemon.frontend.node_connections import receive_node_connections
-from elastic_daemon.frontend.requests import distrust
 from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
 from elastic_daemon.frontend.requests.poison import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.node.processes.startup import enable_stack_dumps
@@ -233,7 +233,7 @@ class Frontend:
     ) -> int:
         failed = 0
         if requests is None and (unconfirmed := self._client.unconfirmed):  # or a gateway would continue them elsewhere
-            failed = await self._fail_requests(unconfirmed, distrust.REASON, HTTPStatus.INTERNAL_SERVER_ERROR)
+            failed = await self._fail_requests(unconfirmed, DISTRUST_REASON, HTTPStatus.INTERNAL_SERVER_ERROR)
         if count := await self._api.fail_requests(requests, reason, status):
             self._report_lost(count, reason)
             if requests is None:

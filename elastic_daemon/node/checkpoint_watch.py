@@ -89,8 +89,8 @@ async def watch_checkpoint(
     """Periodically check this node's current checkpoint, until cancelled."""
     monitor: CheckpointMonitor | None = None
     while True:
-        await asyncio.sleep(interval_s)
         if (model_info := get_model_info()) is not None and model_info.directory:
             if monitor is None or monitor.model_info is not model_info:
                 monitor = CheckpointMonitor(model_info, report, check_weights)
             await monitor.check()
+        await asyncio.sleep(interval_s)

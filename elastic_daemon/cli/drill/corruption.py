@@ -10,7 +10,7 @@ from typing import Any
 
 import httpx
 
-from elastic_daemon.cli.drill.corruption_report import CorruptionResult, Finding, StreamCounts
+from elastic_daemon.cli.drill.corruption_report import CorruptionResult, Finding, StreamCounts, is_warning
 from elastic_daemon.cli.drill.daemon import DaemonHandle, KillTrigger, ProgressDisplay, start_daemon
 from elastic_daemon.cli.drill.load import make_cacheable_prompts, make_prompts, run_stream, stream_client
 from elastic_daemon.cli.drill.options import DrillOptions
@@ -61,7 +61,7 @@ class ContinuousLoad:
         while True:
             is_last = self._stopping
             self.streams.append(await run_stream(self._client, prompt, self._tokens, on_token=self._count))
-            if is_last or self.streams[-1].error is not None:
+            if is_last or ((error := self.streams[-1].error) is not None and not is_warning(error)):
                 return
 
     def _count(self, _stream: int, tokens: int) -> None:

@@ -13,6 +13,12 @@ from rich.text import Text
 
 from elastic_daemon.cli.console import escaped_text, format_recovery
 from elastic_daemon.cli.drill.report import StreamResult, compare_runs, first_difference, format_health
+from elastic_daemon.errors import DISTRUST_REASON
+
+
+def is_warning(error: str | None) -> bool:
+    """Return whether a stream's error says that it has delivered wrong tokens."""
+    return error is not None and DISTRUST_REASON in error
 
 
 @dataclass(frozen=True)
@@ -21,6 +27,7 @@ class StreamCounts:
 
     `exposed` streams ran between the damage and its detection. `wrong_exposed` of them differ, and `wrong_tokens`
     counts their tokens from the first difference on. `wrong_others` differ although they ran before or afterwards.
+    `warned` of the exposed streams ended with the error that their tokens are wrong, which is not among `errors`.
     """
 
     streams: int
@@ -29,6 +36,7 @@ class StreamCounts:
     wrong_tokens: int
     wrong_others: int
     errors: tuple[str, ...]
+    warned: int = 0
 
     @classmethod
     def compare(
@@ -40,14 +48,15 @@ class StreamCounts:
     ) -> StreamCounts:
         """`reference` is by prompt, and the times are monotonic."""
         comparison = compare_runs([reference[stream.prompt] for stream in streams], streams)
-        wrong = {difference.stream for difference in comparison.differences}
         exposed = {i for i, stream in enumerate(streams) if stream.ended > damaged_at and stream.started < detected_at}
+        warned = {i for i in exposed if is_warning(streams[i].error)}
+        wrong = warned | {difference.stream for difference in comparison.differences}
         tokens = sum(
             len(stream.token_ids) - first_difference(stream.token_ids, reference[stream.prompt].token_ids)
             for stream in (streams[i] for i in wrong & exposed)
         )
-        errors = tuple(stream.error for stream in streams if stream.error is not None)
-        return cls(len(streams), len(exposed), len(wrong & exposed), tokens, len(wrong - exposed), errors)
+        errors = tuple(stream.error for i, stream in enumerate(streams) if stream.error is not None and i not in warned)
+        return cls(len(streams), len(exposed), len(wrong & exposed), tokens, len(wrong - exposed), errors, len(warned))
 
 
 @dataclass(frozen=True)
@@ -153,7 +162,8 @@ def _describe(result: CorruptionResult) -> Iterator[str]:
         f"detected, and {clients.wrong_exposed} of those differ from their reference"
     )
     if clients.wrong_exposed:
-        yield f"  up to {clients.wrong_tokens} wrong tokens reached clients, and cannot be recalled"
+        yield f"  up to {clients.wrong_tokens} wrong tokens reached clients"
+        yield f"  {clients.warned} of these streams were still running, and ended with an error that says so"
     right = cached.streams - cached.wrong_others - len(cached.errors)
     yield f"prompts cached during the damage: {right} of {cached.streams} answers correct after the repair"
     yield from (f"daemon: {format_recovery(report)}" for report in result.recoveries)

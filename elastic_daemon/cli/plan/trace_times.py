@@ -15,8 +15,8 @@ EARLIEST: Final = datetime(2010, 1, 1, tzinfo=UTC).timestamp()
 SPREADSHEET_EPOCH: Final = datetime(1899, 12, 30, tzinfo=UTC).timestamp()
 
 EXPECTED: Final = (
-    "expected a time such as 2026-12-01 08:30:00, a Unix time, or a spreadsheet's day number. For elapsed time, name "
-    "the column `minute` or `second`"
+    "expected a time such as 2026-12-01 08:30:00, a Unix time, or a spreadsheet's day number. For elapsed time, use "
+    "plain numbers in a column named `minute` or `second`"
 )
 
 

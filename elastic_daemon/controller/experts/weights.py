@@ -16,7 +16,7 @@ WeightFiles = tuple[WeightFile, ...]
 
 def digest_files(files: Iterable[WeightFile]) -> str:
     """Return a digest of the target model's files, followed after a space by one of the draft model's, if any."""
-    models: dict[bool, list[str]] = {}
+    models: dict[bool, list[str]] = {False: []}  # dummy weights have no files
     for file in sorted(files, key=lambda file: (file.name.startswith(DRAFT_PREFIX), file.name)):
         models.setdefault(file.name.startswith(DRAFT_PREFIX), []).append(f"{file.name} {file.digest}")
     return " ".join(hashlib.sha256(repr(lines).encode()).hexdigest()[:32] for lines in models.values())
@@ -55,11 +55,14 @@ class ServedWeights:
         """The target model checks every draft token, so it alone determines the answers."""
         return self.digest.partition(" ")[0]
 
+    def is_served(self, files: WeightFiles) -> bool:
+        return digest_files(files) == self.digest
+
     def check(self, rank: int, files: WeightFiles, node: str) -> str | None:
         """Record the files of a ready rank, and return why it must not serve, if that is known yet."""
         if not self.digest:
             self._candidates[rank] = files
-        elif digest_files(files) != self.digest:
+        elif not self.is_served(files):
             return self._explain(files, node, "the served ones")
         elif not self.files:
             self.files = files

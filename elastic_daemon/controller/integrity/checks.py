@@ -58,6 +58,7 @@ class IntegrityChecks:
         self._request: int | None = None  # the front end's last one, until it is answered
         self._not_before = float("-inf")
         self._expected: AuditResult = ()  # the last result that the ranks agreed on, or else the first one
+        self._first_audits: dict[p.Identity, tuple[Audits, float]] = {}  # with their Unix time
         self._witnesses: set[frozenset[str | int]] = set()  # the devices that have ever had that result
         self._agreed_at: dict[p.Identity, float] = {}  # the Unix time of each rank's last expected result
         self._deviating: dict[p.Identity, Audits] = {}  # kept for the vote, because the fault may be intermittent
@@ -69,11 +70,24 @@ class IntegrityChecks:
         if event.integrity_error is not None:
             self._errors = {key: error for key, error in self._errors.items() if self._core.is_current(key)}
             self._errors[record.identity] = event.integrity_error
-        if not self._compare(record, event.audits):
+        # The audit uses the rank's weights, so it says nothing about the GPU until these are known to be right.
+        if not self._core.weights.digest:
+            self._first_audits[record.identity] = event.audits, self._core.unix_time
+        elif not self._core.weights.is_served(event.weights):
+            return
+        elif not self._compare(record, event.audits):
             if record.state is RankState.STARTING and self._is_refuted(record):
                 self._corruption.repair([self._make_finding(record, event.audits)])
         elif event.audits and record.state is RankState.STARTING:
             self._agreed_at[record.identity] = self._core.unix_time
+
+    def _compare_first_audits(self) -> None:
+        """Call this once the first group has chosen its weights."""
+        first, self._first_audits = self._first_audits, {}
+        for record in self._core.ranks.members:
+            audits, at = first.get(record.identity, ((), 0.0))
+            if audits and self._compare(record, audits):
+                self._agreed_at[record.identity] = at
 
     def has_checks(self, record: RankRecord) -> bool:
         """Return whether the rank answers `CheckIntegrity`."""
@@ -148,6 +162,8 @@ class IntegrityChecks:
 
     def advance(self) -> None:
         """Start a check if one is needed and allowed now."""
+        if self._first_audits and self._core.weights.digest:
+            self._compare_first_audits()
         core, deadlines = self._core, self._core.deadlines
         if self._running is not None and self._running.epoch != core.epoch:
             self._running = None

@@ -17,6 +17,7 @@ from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreReques
 from vllm.v1.metrics.stats import SchedulerStats
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.errors import DISTRUST_REASON
 from elastic_daemon.frontend.engine.base_client import decode_ready_response
 from elastic_daemon.frontend.engine.request_digest import digest_request
 from elastic_daemon.frontend.engine.request_prefix import make_prefix_keys
@@ -172,7 +173,7 @@ class ElasticClient(ZmqEngineClient):
                 self._end_distrusted(entry)
 
     def _end_distrusted(self, entry: LedgerEntry[EngineCoreRequest]) -> None:
-        self.failures.put_nowait((entry.request_id, distrust.REASON, HTTPStatus.INTERNAL_SERVER_ERROR))
+        self.failures.put_nowait((entry.request_id, DISTRUST_REASON, HTTPStatus.INTERNAL_SERVER_ERROR))
         self.abort_nowait([entry.request_id])
 
     def list_responses(self, query: ListResponses) -> ResponsesListed:
@@ -322,8 +323,22 @@ class ElasticClient(ZmqEngineClient):
         ]
         culprits = tuple(request_id for request_id in suspects if request_id is not None)
         for request_id in culprits:
-            self.ledger.remove(request_id)
+            self._remove_culprit(request_id)
         return culprits
+
+    def _remove_culprit(self, request_id: str) -> None:
+        """The other prompts and choices of its HTTP request fail with it, and may be just as harmful."""
+        culprit = self.ledger.get(request_id)
+        if culprit is not None and (group := culprit.suspicion.group) is not None:
+            others = [entry for entry in self.ledger.entries if entry.suspicion.group == group and entry is not culprit]
+            for entry in others:
+                entry.suspicion.crashes = MAX_CRASHES
+            attempts = [(entry.attempt_id, entry.owner) for entry in others if entry.owner is not None]
+            for entry in others:
+                self.ledger.remove(entry.request_id)
+            for attempt_id, owner in attempts:
+                self._abort_in_background([attempt_id], owner)
+        self.ledger.remove(request_id)
 
     def on_rank_exit(self, incarnation: int, crashed: bool) -> str | None:
         """Record whether a dead rank crashed. Return the request to blame, if any, which the caller must fail."""
@@ -331,8 +346,9 @@ class ElasticClient(ZmqEngineClient):
             self._early_exits[incarnation] = crashed
             return None
         culprit = self.ledger.suspects.attribute_crash(incarnation, crashed)
-        if culprit is None:
-            self._retry_orphans()
+        if culprit is not None:
+            self._remove_culprit(culprit)
+        self._retry_orphans()
         return culprit
 
     def on_check_finished(self, serial: int) -> list[str]:
@@ -372,7 +388,7 @@ class ElasticClient(ZmqEngineClient):
         entry = self.ledger.admit(
             request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch, output
         )
-        entry.suspicion.crashes = crashes
+        entry.suspicion.crashes, entry.suspicion.group = crashes, get_group(request.sampling_params)
         self._trace_attempt(request.request_id, request, owner, len(output))
         await self._submit_attempt(request.request_id, request, owner)
 

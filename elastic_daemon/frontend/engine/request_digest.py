@@ -7,12 +7,14 @@ from vllm.v1.engine import EngineCoreRequest
 from xxhash import xxh3_128
 
 from elastic_daemon.node.expert_copies.files import as_bytes
+from elastic_daemon.vllm_compat.requests.request_group import get_group
 
 OWN_PREFIX = "elastic_"
 
 
 def digest_request(request: EngineCoreRequest) -> bytes:
     """Return a digest of what a rank computes, without ids, times and the place of the request."""
+    is_grouped = get_group(request.sampling_params) is not None  # the prompt may be innocent on its own
     if (params := copy.copy(request.sampling_params)) is not None:
         params.extra_args = {
             key: value for key, value in (params.extra_args or {}).items() if not key.startswith(OWN_PREFIX)
@@ -21,7 +23,9 @@ def digest_request(request: EngineCoreRequest) -> bytes:
     media = [feature.identifier for feature in request.mm_features or ()]
     adapter = request.lora_request and request.lora_request.lora_name
     digest = xxh3_128(
-        msgspec.msgpack.encode((request.prompt_token_ids, params, media, adapter), enc_hook=repr, order="sorted")
+        msgspec.msgpack.encode(
+            (request.prompt_token_ids, params, media, adapter, is_grouped), enc_hook=repr, order="sorted"
+        )
     )
     if request.prompt_embeds is not None:
         digest.update(as_bytes(request.prompt_embeds).numpy().data)

@@ -7,14 +7,9 @@ them again, unseen by the client. The stream continues if all are the same, and 
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Any
 
 from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry, Trust
-
-REASON: Final = (
-    "a GPU computed wrong values while it generated this response, so the tokens that were already sent may be wrong. "
-    "Discard them, and send the request again"
-)
 
 
 def mark_progress(entries: Iterable[LedgerEntry[Any]], now: float) -> None:

@@ -41,6 +41,7 @@ class Suspicion:
     crashes: int = 0  # of owners, since suspicion was last cleared
     last_dead_owner: int | None = None  # set until it is known whether that owner crashed
     last_crashed_owner: int | None = None
+    group: str | None = None  # shared by the prompts and choices of one HTTP request
 
 
 class Strike(NamedTuple):

@@ -71,19 +71,23 @@ def record_output(entry: LedgerEntry[Any], has_tokens: bool) -> bool:
 class SuspectQuota:
     """Limits the suspects on each rank, during one assignment of orphans."""
 
-    def __init__(self, owners: Iterable[int | None], max_per_rank: int) -> None:
-        self._counts, self._max_per_rank = Counter(owners), max_per_rank
+    def __init__(self, owners: Iterable[int | None], max_per_rank: int, group_room: dict[str | None, int]) -> None:
+        """`group_room` is how many more suspects of these groups may run."""
+        self._counts, self._max_per_rank, self._group_room = Counter(owners), max_per_rank, group_room
 
     def eligible(self, entry: LedgerEntry[Any], targets: Sequence[int]) -> Sequence[int]:
         """Return the ranks that may take a request. A suspect waits until it is known if its last owner crashed."""
         if not entry.suspicion.crashes:
             return targets
-        if entry.suspicion.last_dead_owner is not None:
+        if entry.suspicion.last_dead_owner is not None or self._group_room.get(entry.suspicion.group, 1) <= 0:
             return ()
         return [rank for rank in targets if self._counts[rank] < self._max_per_rank]
 
     def take(self, entry: LedgerEntry[Any], owner: int) -> None:
-        self._counts[owner] += entry.suspicion.crashes > 0
+        if entry.suspicion.crashes:
+            self._counts[owner] += 1
+            if entry.suspicion.group in self._group_room:
+                self._group_room[entry.suspicion.group] -= 1
 
 
 class Suspects:
@@ -122,7 +126,20 @@ class Suspects:
         max_per_rank = math.ceil(self._num_suspects / (ISOLATION_ROUNDS * num_ranks))
         if any(entry.suspicion.crashes >= MAX_CRASHES for entry in suspects):
             max_per_rank = 1
-        return SuspectQuota((entry.owner for entry in suspects), max_per_rank)
+        return SuspectQuota((entry.owner for entry in suspects), max_per_rank, self._find_group_room(suspects))
+
+    def _find_group_room(self, suspects: Sequence[LedgerEntry[Any]]) -> dict[str | None, int]:
+        """A group that was in several crashes may crash every rank that it gets, so it starts with one suspect.
+
+        Each of its requests that runs well makes room for another.
+        """
+        crashes = Counter(group for group, _ in {(e.suspicion.group, e.suspicion.last_crashed_owner) for e in suspects})
+        room: dict[str | None, int] = {group: 1 for group, count in crashes.items() if group and count > 1}
+        for entry in self._entries if room else ():
+            if (group := entry.suspicion.group) in room and entry.owner is not None:
+                has_run_well = len(entry.output_token_ids) >= TOKENS_TO_CLEAR_SUSPICION
+                room[group] += -1 if entry.suspicion.crashes else has_run_well
+        return room
 
     def _retract_crash(self, incarnation: int) -> None:
         for suspicion in (entry.suspicion for entry in self._entries):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 SMALL_JOB_BYTES: Final = 64 << 10
-LONG_JOB_S: Final = 0.3
+LONG_JOB_S: Final = 0.1
 
 
 @dataclass(eq=False)

@@ -11,9 +11,9 @@ from typing import Final
 
 from elastic_daemon.node.processes.installed_code import PACKAGES, read_sources
 
-ENTRY_POINTS: Final = ("elastic_daemon.rank.", "elastic_daemon.patches.", "elastic_daemon.vllm_compat.")
-ZYGOTE: Final = "elastic_daemon.node.zygote."
-"""It prepares each rank. Its imports are not followed, because it also forks the front end."""
+ENTRY_POINTS: Final = tuple(f"elastic_daemon.{name}." for name in ("rank", "patches", "vllm_compat", "node.zygote"))
+FRONT_END: Final = "elastic_daemon.frontend"
+"""The zygote imports it too, but no rank calls it."""
 
 # Dotted names also occur in strings, from which vLLM imports our classes.
 _REFERENCE: Final = re.compile(rf"\b((?:{'|'.join(PACKAGES)})(?:\.\w+)*)(?: import (\([^)]*|.*))?")
@@ -31,10 +31,10 @@ def find_rank_modules(sources: Mapping[str, bytes]) -> set[str]:
     found: set[str] = set()
     pending = [name for name in sources if name.startswith(ENTRY_POINTS)]
     while pending:
-        if (name := pending.pop()) in sources and name not in found:
+        if (name := pending.pop()) in sources and name not in found and not name.startswith(FRONT_END):
             found.add(name)
             pending += (name.rpartition(".")[0], *_find_references(sources[name].decode()))
-    return found | {name for name in sources if name.startswith(ZYGOTE)}
+    return found
 
 
 def _find_references(source: str) -> Iterator[str]:

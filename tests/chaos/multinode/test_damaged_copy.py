@@ -16,14 +16,16 @@ from tests.support.checkpoints import damage_tensor
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
-TENSOR = "model.layers.3.mlp.experts.5.up_proj.weight"
+TENSOR = "model.layers.0.mlp.experts.0.down_proj.weight"
+"""The arithmetic audit uses it too, and must not blame a GPU for it."""
 
 
 def test_rank_stays_out_until_its_copy_is_repaired(socket_dir):
     require_namespaces()
     key, damaged = make_hosts_key(socket_dir / "hosts.pem"), socket_dir / "worker-model"
     shutil.copytree(BUNDLED_MODEL, damaged)
-    damage_tensor(damaged / "model.safetensors", TENSOR, 17)
+    for offset in range(1, 200, 4):
+        damage_tensor(damaged / "model.safetensors", TENSOR, offset)
     with socket.create_server(("127.0.0.1", 0)) as free:
         head = f"127.0.0.1:{free.getsockname()[1]}"
     flags = "-dp", "2", "--local-ranks", "1", "--hosts-listen", head, "--hosts-key", str(key), "--restore", "auto"

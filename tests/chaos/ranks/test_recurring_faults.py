@@ -5,6 +5,7 @@ import re
 import resource
 from pathlib import Path
 
+import httpx
 import openai
 import pytest
 
@@ -91,6 +92,17 @@ def test_retries_of_a_poison_request_crash_no_rank(tmp_path, api_servers):
         with pytest.raises(openai.APIError):
             list(client.completions.create(**request, temperature=0, stream=True))
         assert len(cluster.events("rank_excluded")) == 2
+        assert_correct_output(cluster)
+
+
+def test_a_list_of_poison_prompts_is_retried_on_one_rank_and_only_once(tmp_path):
+    flags = "-dp", "3", "--restore", "auto", "--logits-processors", "tests.chaos.crashing_processors:Raising"
+    with Cluster(tmp_path / "run", *flags) as cluster:
+        body = {"prompt": PROMPTS[:8], "temperature": 0, "vllm_xargs": {"fails_at": 0}}
+        for _ in range(3):
+            assert httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=120).status_code == 422
+            cluster.wait_until_ok()
+        assert len(cluster.events("rank_excluded")) <= 3 + 1
         assert_correct_output(cluster)
 
 
