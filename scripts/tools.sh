@@ -43,6 +43,20 @@ for entry in nginx:usr/sbin/nginx prometheus:usr/bin/promtool; do
     { echo "[tools] missing: $program (install it, or run this as root on Debian or Ubuntu)" >&2; exit 1; }
 done
 
+# It pins libraries that vLLM needs in other versions, so it has an environment of its own.
+install_litellm() {
+  local prefix=/usr/local/lib/litellm
+  .venv/bin/python -m venv --clear "$prefix" &&
+    timeout "$TIMEOUT_S" "$prefix/bin/pip" install -q --no-compile --only-binary :all: 'litellm[proxy]==1.108.36' &&
+    ln -sf "$prefix/bin/litellm" /usr/local/bin/
+}
+
+if ! command -v litellm >/dev/null; then
+  echo "[tools] installing: litellm"
+  [ "$(id -u)" -eq 0 ] && install_litellm ||
+    { echo "[tools] missing: litellm (install it, or run this as root after make setup)" >&2; exit 1; }
+fi
+
 [ -n "$(missing)" ] || exit 0
 if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
   echo "[tools] missing: $(missing | tr '\n' ' ')(Debian and Ubuntu, as root: apt-get install ${PACKAGES[*]})" >&2

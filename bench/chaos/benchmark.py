@@ -27,6 +27,7 @@ from bench.chaos.destructive_faults import HOLD_FLAGS, SERVER_FAULTS, Destructiv
 from bench.chaos.faults import HANG_FAULT_ENV, FaultInjector
 from bench.chaos.operations import RandomOperator
 from bench.chaos.pool_faults import PoolFaultInjector, find_pool
+from bench.chaos.rollouts import Rollouts
 from bench.lib.cli import add_count, add_float, add_seed, add_serve_args, log_progress, make_base_parser
 from bench.lib.deployment import (
     FREQUENT_FAULTS_FLAGS,
@@ -209,7 +210,12 @@ async def collect_reference(clients: SdkClients, kinds: Sequence[RequestKind]) -
 
 
 async def run_chaos(
-    report: ChaosReport, num_clients: int, kinds: Sequence[RequestKind], daemon: DaemonHandle, url: str
+    report: ChaosReport,
+    num_clients: int,
+    kinds: Sequence[RequestKind],
+    daemon: DaemonHandle,
+    url: str,
+    rollouts: Rollouts | None = None,
 ) -> None:
     feed = EventFeed(daemon)
     async with SdkClients(url) as clients, feed.subscribe():
@@ -229,7 +235,8 @@ async def run_chaos(
         pool = PoolFaultInjector(daemon, random.Random(f"{report.seed} pool"), report.faults, report.moved_tokens)
         work = [faults.run(deadline), pool.run(deadline), *(load.run(index, deadline) for index in range(num_clients))]
         rng = random.Random(f"{report.seed} destructive")
-        if report.gateway:
+        if rollouts is not None:
+            work.append(rollouts.run(deadline))
             work.append(
                 DestructiveFaultInjector(get_master_pid(daemon), rng, report.faults, SERVER_FAULTS).run(deadline)
             )
@@ -286,8 +293,11 @@ async def run_and_stop(report: ChaosReport, num_clients: int, kinds: Sequence[Re
         async def run(daemon: DaemonHandle) -> None:
             if not report.gateway:
                 return await run_chaos(report, num_clients, kinds, daemon, daemon.url)
-            with GatewayProcess(key, daemon.url) as gateway:
-                await run_chaos(report, num_clients, kinds, daemon, gateway.url)
+            (upstreams := Path(directory, "upstreams")).touch()
+            with GatewayProcess(key, daemon.url, "--upstreams", str(upstreams)) as gateway:
+                rng, keyed = random.Random(f"{report.seed} rollouts"), [*flags, "--gateway-key", str(key)]
+                rollouts = Rollouts(gateway, upstreams, keyed, rng, report.faults, report)
+                await run_chaos(report, num_clients, kinds, daemon, gateway.url, rollouts)
                 report.gateway_moves = int(gateway.count("requests_moved_total"))
 
         await run_with_daemon(
@@ -304,7 +314,7 @@ def make_parser() -> argparse.ArgumentParser:
     add_count(parser, "--clients", 10, "concurrent clients")
     add_count(parser, "--tokens", TOKENS, "tokens per response")
     faults = parser.add_mutually_exclusive_group()
-    gateway_help = "connect through a gateway, and also kill the front end, API servers and the supervisor"
+    gateway_help = "connect through a gateway, kill servers and the supervisor, and roll a second daemon in and out"
     faults.add_argument("--gateway", action="store_true", help=gateway_help)
     faults.add_argument(
         "--destructive",

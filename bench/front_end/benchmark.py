@@ -53,7 +53,7 @@ from watchdog.system.linux import die_with_parent
 START_TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 0.1
 SCRAPES = 10
-MAX_GATEWAY_US_PER_TOKEN = 30.0
+MAX_GATEWAY_US_PER_TOKEN = 20.0
 INCARNATION = 1
 """The incarnation of the daemon's first engine. Stock vLLM counts from 0."""
 

@@ -319,3 +319,13 @@ groups:
           summary: "gateway {{ $labels.instance }} has no ready daemon"
           description: "Requests wait, and get 503 after the hold timeout."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-without-daemon"
+
+      - alert: GatewayMixedWeights
+        expr: elastic_gateway_model_versions > 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "daemons serve {{ $labels.model }} with different weights"
+          description: "Answers depend on the daemon, and streams cannot move between them."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-mixed-weights"

@@ -37,8 +37,8 @@ class BodyBudget:
     One body at a time may grow outside the budget. Paused uploads therefore cannot deadlock, and any single body fits.
     """
 
-    def __init__(self) -> None:
-        self.used = 0
+    def __init__(self, limit: int | None = None, copies: int = COPIES) -> None:
+        self.limit, self.copies, self.used = BUDGET_BYTES if limit is None else limit, copies, 0
         self._bodies: dict[Body, int] = {}
         self._paused: dict[Body, asyncio.Future[None]] = {}
         self._overdrawing: Body | None = None
@@ -64,7 +64,7 @@ class BodyBudget:
 
     def has_room(self, body: Body) -> bool:
         overdraft = 0 if self._overdrawing is None else self._bodies.get(self._overdrawing, 0)
-        return body is self._overdrawing or fits(self._bodies.get(body, 0), self.used - overdraft, BUDGET_BYTES)
+        return body is self._overdrawing or fits(self._bodies.get(body, 0), self.used - overdraft, self.limit)
 
     async def wait_for_room(self, body: Body) -> None:
         """Raise TimeoutError after `MAX_PAUSE_S`."""
@@ -130,7 +130,7 @@ class Body:
                 more = await self._read_chunk()
             values = count_values(self.chunks[-1])
             if self.is_counted:
-                self._budget.charge(self, COPIES * self.size + BYTES_PER_VALUE * values)
+                self._budget.charge(self, self._budget.copies * self.size + BYTES_PER_VALUE * values)
 
     async def _read_within_budget(self, before_pause: Callable[[], Awaitable[None]] | None) -> bool:
         if before_pause is not None and not self._budget.has_room(self):
@@ -139,12 +139,14 @@ class Body:
             if not self._budget.has_room(self):
                 await self._budget.wait_for_room(self)
         except TimeoutError:
-            raise _over_budget(f"this one found no room for {MAX_PAUSE_S:g} s") from None
+            raise _over_budget(self._budget.limit, f"this one found no room for {MAX_PAUSE_S:g} s") from None
         try:
             async with asyncio.timeout(None) as self._receiving:
                 more = await self._read_chunk()
         except TimeoutError:
-            raise _over_budget(f"this one arrived at less than {MIN_UPLOAD_RATE >> 20} MiB/s") from None
+            raise _over_budget(
+                self._budget.limit, f"this one arrived at less than {MIN_UPLOAD_RATE >> 20} MiB/s"
+            ) from None
         finally:
             self._receiving = None
         self._lag_s = max(self._lag_s - len(self.chunks[-1]) / MIN_UPLOAD_RATE, 0.0)
@@ -185,7 +187,7 @@ class Body:
             self._receiving.reschedule(0.0)
 
 
-def _over_budget(detail: str) -> RejectedError:
-    response = unavailable(f"request bodies in transit have reached their limit of {BUDGET_BYTES >> 20} MiB: {detail}")
+def _over_budget(limit: int, detail: str) -> RejectedError:
+    response = unavailable(f"request bodies in transit have reached their limit of {limit >> 20} MiB: {detail}")
     response.headers["Connection"] = "close"
     return RejectedError(response)

@@ -1,4 +1,4 @@
-"""The outermost middleware on the public port, which the front end and the supervisor share.
+"""The outermost middleware on the public port, which the front end, the supervisor and the gateway share.
 
 It gives every response on an inference route the same headers and error format, whichever layer has produced it.
 """
@@ -12,11 +12,13 @@ from typing import Any
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from elastic_daemon.api.cors import ErrorCorsMiddleware, parse_cors_flags
+from elastic_daemon.api.cors import CORS_DEFAULTS, ErrorCorsMiddleware, parse_cors_flags
 from elastic_daemon.api.error_responses import error_response, format_anthropic_error
 from elastic_daemon.api.paths import PathAliasMiddleware, is_control_path
 from elastic_daemon.api.route_policy import ErrorFormat, get_route_policy
 from elastic_daemon.settings.early_flags import peek_flag, preparse_flags
+
+EDGE_OPTIONS = (*CORS_DEFAULTS, "root_path", "enable_request_id_headers")
 
 
 def add_edge_middleware(app: ASGIApp, options: Mapping[str, Any]) -> ASGIApp:
@@ -98,7 +100,8 @@ class _AnthropicErrorSender:
         self._body += message.get("body", b"")
         if message["type"] == "http.response.body" and not message.get("more_body"):
             body = format_anthropic_error(self._error_start["status"], self._body)
-            headers = MutableHeaders(scope=self._error_start)
-            headers.update({"content-type": "application/json", "content-length": str(len(body))})
+            if self._body:  # a gateway has none of the response to HEAD, whose headers are already right
+                headers = MutableHeaders(scope=self._error_start)
+                headers.update({"content-type": "application/json", "content-length": str(len(body))})
             await self._send(self._error_start)
             await self._send({"type": "http.response.body", "body": body})

@@ -8,6 +8,8 @@ from starlette.responses import JSONResponse, Response
 
 from elastic_daemon.api.route_policy import ErrorFormat
 
+EVENT_STREAM = "text/event-stream"
+
 ANTHROPIC_ERROR_TYPES = {
     401: "authentication_error",
     403: "permission_error",
@@ -58,7 +60,7 @@ def format_anthropic_error(status: int, body: bytes) -> bytes:
 
 
 def format_error_event(error_format: ErrorFormat, status: int, body: bytes) -> bytes:
-    """Convert an error response to the end of a stream that has had no event yet."""
+    """Convert an error response to the end of a stream."""
     if error_format is ErrorFormat.ANTHROPIC:
         return b"event: error\ndata: %b\n\n" % format_anthropic_error(status, body)
     error = _parse_error(status, body)

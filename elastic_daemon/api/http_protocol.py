@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import httptools
+from starlette.types import Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
 INVALID_REQUEST_MESSAGE = "Invalid HTTP request received."
@@ -58,6 +59,19 @@ class NoUpgradeProtocol(HttpToolsProtocol):
     def on_message_complete(self) -> None:
         if not self.parser.should_upgrade():
             super().on_message_complete()
+
+
+def get_cycle(send: Send) -> RequestResponseCycle:
+    """Return uvicorn's object for a request, given the `send` of the outermost middleware."""
+    return cast(Any, send).__self__
+
+
+def try_write_chunk(cycle: RequestResponseCycle, data: bytes) -> bool:
+    """Write a part of a chunked response without a task. Return False if it has to go through `send`."""
+    if not cycle.chunked_encoding or cycle.flow.write_paused or cycle.transport.is_closing():
+        return False
+    cycle.transport.write(b"%x\r\n%b\r\n" % (len(data), data))
+    return True
 
 
 class _HeadBuffer:

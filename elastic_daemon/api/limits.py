@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import os
 import resource
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Collection
 from typing import cast
 
 from starlette.responses import JSONResponse
@@ -127,6 +127,15 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
         )
         self.transport.write(head.encode() + body)
         self.transport.close()
+
+
+def limit_unfinished_headers(connections: Collection[BoundedHttpProtocol], limit: int) -> None:
+    """If they take more than `limit` bytes together, close the connections with the largest. No key is checked yet."""
+    if len(connections) * MAX_HEADER_BYTES > limit:
+        unfinished = [one for one in connections if one._in_headers and one._header_bytes]
+        for connection in sorted(unfinished, key=lambda one: one._header_bytes):
+            if (limit := limit - connection._header_bytes) < 0:
+                connection.shutdown()
 
 
 class SizeLimitMiddleware:

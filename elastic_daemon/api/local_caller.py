@@ -45,7 +45,7 @@ async def find_caller_objection(scope: Scope) -> str | None:
     if scope.get("http_version") == "1.0":  # nginx's default, where it adds no header
         return "the request uses HTTP/1.0, as proxies do"
     client, server = scope.get("client"), scope.get("server")
-    if not client or not server or not is_loopback(client[0]):  # the supervisor relays over a Unix socket
+    if not client or not server or not client[1] or not is_loopback(client[0]):  # a gateway's clients have no port
         return "the connection is not from a loopback address"
     return await asyncio.to_thread(_check_peer, client, server)  # the tables of a busy machine are long
 

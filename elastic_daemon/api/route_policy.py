@@ -27,6 +27,7 @@ class RoutePolicy:
     """Where vLLM reads a request's priority. The header wins over the body's field."""
     enabled_by: str | None = None
     """The vLLM argument without which the route is not mounted."""
+    is_known: bool = True
 
 
 ROUTE_POLICIES: Final[Mapping[str, RoutePolicy]] = {
@@ -65,10 +66,10 @@ def get_route_policy(method: str, path: str, root_path: str | None = None) -> Ro
     """
     if root_path and path.startswith(f"{root_path}/"):
         path = path.removeprefix(root_path)
-    unknown = RoutePolicy(method)
+    unknown = RoutePolicy(method, is_known=False)
     for pattern, policy in _PATTERNS:
         if pattern.match(path):
             if policy.method == method:
                 return policy
-            unknown = RoutePolicy(method, error_format=policy.error_format)
+            unknown = RoutePolicy(method, error_format=policy.error_format, is_known=False)
     return unknown

@@ -246,7 +246,9 @@ def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
 def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     summary = "keep requests alive when a front end or a whole daemon fails"
     add = add_command(commands, "gateway", summary, GATEWAY_EXAMPLES).add_argument
-    add("urls", nargs="+", metavar="URL", help="a daemon, or a name with one address for each of several")
+    add("urls", nargs="*", metavar="URL", help="a daemon, or a name with one address for each of several")
+    upstreams_help = "more daemons, one `URL [weight=N]` on each line; a reload reads it again"
+    add("--upstreams", type=expand_user_path, metavar="FILE", help=upstreams_help)
     add("--gateway-key", type=expand_user_path, required=True, metavar="FILE", help="the same file as the daemons'")
     add("--host", default=Settings.model_fields["host"].default, help="address to listen on (default: %(default)s)")
     add("--port", type=partial(_parse_integer, 0, 65535), default=8080, metavar="N", help="(default: %(default)s)")
@@ -254,13 +256,13 @@ def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add("--workers", type=partial(_parse_integer, 1, 256), default=1, metavar="N", help=workers_help)
     for flag, default, meaning in (
         ("--hold-timeout", GatewayConfig.hold_timeout_s, "seconds that a request waits for a ready daemon"),
-        ("--silence-timeout", GatewayConfig.silence_timeout_s, "seconds after which a silent daemon counts as dead"),
+        ("--silence-timeout", GatewayConfig.silence_timeout_s, "seconds until a silent or stalled daemon is left"),
         ("--shutdown-timeout", GatewayConfig.shutdown_timeout_s, "seconds for requests to finish after SIGTERM"),
     ):
         add(flag, type=parse_seconds, default=default, metavar="S", help=f"{meaning} (default: %(default)g)")
     for flag, size, meaning in (
         ("--max-body-size", GatewayConfig.max_body_bytes, "return 413 for larger request bodies"),
-        ("--max-memory", GatewayConfig.max_memory_bytes, "for the bodies and journals of each worker"),
+        ("--max-memory", GatewayConfig.max_memory_bytes, "all memory of each worker"),
     ):
         text = f"{meaning}, in bytes (default: %(default)s)"
         add(flag, type=partial(_parse_integer, 1024, 1 << 50), default=size, metavar="N", help=text)

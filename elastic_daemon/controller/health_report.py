@@ -59,6 +59,7 @@ class HealthView:
     build: BuildView = BuildView()
     checkpoint_errors: Mapping[str, str | None] = field(default_factory=dict)  # by node
     needs_restart: tuple[str, ...] = ()  # changed settings that the last reload could not apply
+    relayed: int = 0  # the part of `in_flight` that gateways would save
 
     @property
     def _snapshot(self) -> HealthSnapshot:

@@ -17,6 +17,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Protocol, cast
 
+import msgspec
 import structlog
 import uvicorn
 from fastapi import FastAPI
@@ -27,11 +28,12 @@ from uvicorn.logging import DefaultFormatter
 from vllm.envs import enable_envs_cache
 from vllm.v1.engine.async_llm import AsyncLLM
 
+from elastic_daemon.api.access_log import AccessLog
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.edge import add_edge_middleware
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
 from elastic_daemon.api.listeners import RateLimitedLog
-from elastic_daemon.api.server import EmbeddedServer
+from elastic_daemon.api.server import EmbeddedServer, make_server_config
 from elastic_daemon.api.ssl_refresh import reload_certificate_async
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.background_responses import BackgroundResponses
@@ -42,7 +44,6 @@ from elastic_daemon.frontend.load_metrics import (
     set_cache_info,
     sort_serving_ranks_first,
 )
-from elastic_daemon.frontend.middleware.access_log import AccessLog
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus
 from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
@@ -51,7 +52,7 @@ from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
 from elastic_daemon.frontend.resume.resumable_llm import ResumableAsyncLLM
-from elastic_daemon.frontend.resume.tunnel import FROM_NODE, TunnelMiddleware
+from elastic_daemon.frontend.resume.tunnel import FROM_NODE, TunnelMiddleware, describe_capabilities
 from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering, patch_request_handling
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.settings.tls import TlsConfig, TlsError
@@ -62,7 +63,7 @@ from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from elastic_daemon.wire.tls import load_server_context
-from elastic_daemon.wire.tunnel import ServerState
+from elastic_daemon.wire.tunnel import ServerState, ServerStatus
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 
 log = structlog.get_logger(__name__)
@@ -111,6 +112,7 @@ class AdmissionStats:
     rejected: int
     rejection_reason: str | None
     held_in_api_servers: int = 0
+    held_relayed: int = 0  # the part of them that came through a gateway
 
 
 class ApiServerLike(Protocol):
@@ -187,6 +189,7 @@ class ApiServer:
         self.exposition = RegistryRenderer(REGISTRY)
         self._llm: ResumableAsyncLLM
         self._sandboxes: SandboxPool
+        self._capabilities: ServerStatus
         self._auth: AuthMiddleware
         self._gates: Gates
         self._drain_gate: DrainGate
@@ -226,25 +229,10 @@ class ApiServer:
         if not deployment.args.disable_uvicorn_access_log:
             app = AccessLog(app, deployment.args.disable_access_log_for_endpoints)
         if settings.serves_gateways:
-            app = TunnelMiddleware(
-                app, settings.gateway_key, lambda: self._client.membership.weights, self._get_state, self._has_room
-            )
+            self._capabilities = describe_capabilities(deployment)
+            app = TunnelMiddleware(app, settings.gateway_key, self._client, self._get_state, self._get_status)
         _configure_uvicorn_logging()
-        self._server = EmbeddedServer(
-            uvicorn.Config(
-                app,
-                lifespan="on",
-                log_config=None,
-                log_level="warning",
-                access_log=False,
-                workers=1,  # ignore $WEB_CONCURRENCY, which is meant for other servers
-                timeout_keep_alive=get_keep_alive_s(),
-                http=BoundedHttpProtocol,
-                ws="none",
-                proxy_headers=False,  # admin routes depend on the real peer
-                **(tls.uvicorn_options if tls is not None else {}),
-            )
-        )
+        self._server = EmbeddedServer(make_server_config(app, tls, get_keep_alive_s(), lifespan="on", log_config=None))
 
     async def render_local_metrics(self) -> str:
         client = self._client
@@ -264,15 +252,19 @@ class ApiServer:
         if self._draining.is_set() or self.stopping:
             return ServerState.STOPPING
         membership = self._client.membership
-        return (
-            ServerState.READY
-            if membership.serving or (membership.hold and self._has_served)
-            else ServerState.UNAVAILABLE
-        )
+        is_recovering = membership.hold and self._has_served and not membership.is_unavailable
+        return ServerState.READY if membership.serving or is_recovering else ServerState.UNAVAILABLE
 
-    def _has_room(self) -> bool:
-        client = self._client
-        return client.membership.serving and not client.load.waiting and self._gates.rejection_reason() is None
+    def _get_status(self, state: ServerState) -> ServerStatus:
+        return msgspec.structs.replace(
+            self._capabilities,
+            state=state,
+            weights=self._client.membership.weights,
+            has_room=not self._client.load.is_saturated and self._gates.rejection_reason() is None,
+            stalled_s=self._client.stalled_s,
+            max_body_bytes=self._size_limits.max_body_bytes,
+            stores_responses=self._capabilities.stores_responses and self._has_served,
+        )
 
     def _add_tracing(self, app: ASGIApp, openai_app: FastAPI) -> ASGIApp:
         if self._deployment.config.observability_config.otlp_traces_endpoint is None:

@@ -18,10 +18,16 @@ ORCA_FORMAT_HEADER, ORCA_LOAD_HEADER = b"endpoint-load-metrics-format", b"endpoi
 
 @dataclass(frozen=True)
 class GroupLoad:
-    """The group's `waiting` requests, including those without a rank, and its mean `kv_cache_usage`."""
+    """The group's `waiting` requests, including those without a rank, and its mean `kv_cache_usage`.
+
+    `is_saturated` means that requests wait for capacity. For `stalled_s`, the group has had requests or has not served,
+    and has finished no step.
+    """
 
     waiting: int = 0
     kv_cache_usage: float = 0.0
+    is_saturated: bool = False
+    stalled_s: float = 0.0
 
 
 class OrcaLoadHeader:

@@ -29,6 +29,7 @@ from elastic_daemon.frontend.engine.failover_client import ElasticClient, Member
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
 from elastic_daemon.frontend.node_connections import receive_node_connections
 from elastic_daemon.frontend.requests.non_finite import OVERFLOW_REASON, TIMEOUT_REASON
+from elastic_daemon.frontend.requests.origin import Origin
 from elastic_daemon.frontend.requests.poison import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.node.processes.startup import enable_stack_dumps
 from elastic_daemon.telemetry.logs import configure_logging
@@ -234,7 +235,8 @@ class Frontend:
         failed = 0
         if requests is None and (unconfirmed := self._client.unconfirmed):  # or a gateway would continue them elsewhere
             failed = await self._fail_requests(unconfirmed, DISTRUST_REASON, HTTPStatus.INTERNAL_SERVER_ERROR)
-        if count := await self._api.fail_requests(requests, reason, status):
+        saved = self._client.count_from(Origin.GATEWAY) if requests is None else 0  # the daemon does not serve
+        if count := max(await self._api.fail_requests(requests, reason, status) - saved, 0):
             self._report_lost(count, reason)
             if requests is None:
                 log.warning("requests_failed", count=count, reason=reason)
@@ -316,6 +318,7 @@ class Frontend:
     def _send_stats(self, *, with_load: bool = False) -> None:
         admission = self._api.admission_stats
         load = self._client.sample_load(admission.held_in_api_servers, admission.rejected) if with_load else None
+        held_relayed = self._client.availability.num_held_relayed + admission.held_relayed
         self._send(
             FrontendStats(
                 in_flight=self._client.in_flight + admission.held_in_api_servers,
@@ -329,6 +332,7 @@ class Frontend:
                 resuming=self._client.ledger.num_resuming,
                 load=load,
                 non_finite_logits=self._client.non_finite.pop_outcomes(),
+                relayed=self._client.count_from(Origin.NODE) + held_relayed,
             )
         )
 

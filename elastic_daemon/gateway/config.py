@@ -8,11 +8,12 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.schema import GATEWAY_SHUTDOWN_TIMEOUT_S
 from elastic_daemon.settings.tls import TlsConfig
 
 
 class Target(NamedTuple):
-    """One URL of the command line. Each address of its host is an upstream.
+    """One listed URL. Each address of its host is an upstream.
 
     TLS expects the certificate of `server_name`, or else of the host.
     """
@@ -21,6 +22,14 @@ class Target(NamedTuple):
     host: str
     port: int
     server_name: str | None = None
+
+    @property
+    def url(self) -> str:
+        return f"{self.scheme}://{self.authority}"
+
+    @property
+    def authority(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @classmethod
     def parse(cls, url: str) -> Target:
@@ -46,9 +55,10 @@ class GatewayConfig:
 
     targets: tuple[Target, ...]
     key: str = field(repr=False)
+    upstreams_file: str | None = None
     hold_timeout_s: float = 90.0
     silence_timeout_s: float = 5.0
-    shutdown_timeout_s: float = 600.0
+    shutdown_timeout_s: float = GATEWAY_SHUTDOWN_TIMEOUT_S
     max_body_bytes: int = 64 << 20
     max_memory_bytes: int = 1 << 30
     tls: TlsConfig | None = None

@@ -1,255 +1,336 @@
-"""One request for an inference route, from its first upstream to the one that completes it."""
+"""Carries out the dispatcher's decisions for each request, and tells it what the daemons send."""
 
-import asyncio
-import io
-import math
+from __future__ import annotations
+
 import time
-from dataclasses import dataclass, field
-from typing import Final
+from collections.abc import Callable
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Final, assert_never
 
-import aiohttp
-import msgspec
 import structlog
-from aiohttp import web
 
+from elastic_daemon.api.error_responses import error_response, unavailable
+from elastic_daemon.gateway.attempt import AttemptReader
 from elastic_daemon.gateway.config import GatewayConfig
-from elastic_daemon.gateway.headers import make_upstream_headers
-from elastic_daemon.gateway.memory import Allocation, MemoryBudget
-from elastic_daemon.gateway.metrics import Count, SharedCounts
-from elastic_daemon.gateway.reply import Mismatch, Reply
-from elastic_daemon.gateway.routing import choose_upstream, identify_conversation
-from elastic_daemon.gateway.suspects import Record, Trials
-from elastic_daemon.gateway.upstreams import CONNECTION_ERRORS, Upstream, Upstreams, describe_error
+from elastic_daemon.gateway.connection import Headers
+from elastic_daemon.gateway.decisions.dispatcher import Dispatcher, Timeouts
+from elastic_daemon.gateway.decisions.protocol import (
+    Attempt,
+    Close,
+    Daemon,
+    Demand,
+    Fail,
+    Kind,
+    Loss,
+    Moved,
+    Open,
+    Refuse,
+    Request,
+)
+from elastic_daemon.gateway.headers import encode_head
+from elastic_daemon.gateway.memory import Retention
+from elastic_daemon.gateway.metrics import Metrics
+from elastic_daemon.gateway.reply import Reply, is_event_stream
+from elastic_daemon.gateway.upstreams import Upstreams
 from elastic_daemon.wire import tunnel
-from elastic_daemon.wire.tunnel import Frame, FrameReader, ResponseHead, ServerState
+from elastic_daemon.wire.tunnel import Needs, Progress
 
 log = structlog.get_logger(__name__)
 
-TICK_S: Final = 0.25
 KEEP_ALIVE_INTERVAL_S: Final = 5.0
-"""Of the comments in a stream that waits for an upstream."""
-MAX_INLINE_BYTES: Final = 1 << 20
-"""aiohttp writes a larger body in parts only if it is a file."""
+"""Of the comments in a stream that waits."""
+CHARGE_STEP_BYTES: Final = 8 << 10
+MAX_ERROR_BYTES: Final = 1 << 20
 
 
-@dataclass(frozen=True)
-class Shared:
-    """What the exchanges of one worker have in common."""
+@dataclass(slots=True)
+class Outgoing:
+    """A request as it is sent to a daemon."""
 
-    config: GatewayConfig
-    upstreams: Upstreams
-    counts: SharedCounts
-    response_memory: MemoryBudget
-    stopping: asyncio.Event
-    trials: Trials = field(default_factory=Trials)
-
-
-class _Left(Exception):
-    """The request has left an upstream, and needs another."""
-
-    def __init__(self, reason: str, count: Count | None = None, *, is_loss: bool = False) -> None:
-        """Without `count`, that upstream never had the request. `is_loss` means that it died while it had."""
-        super().__init__(reason)
-        self.count, self.is_loss = count, is_loss
+    method: str
+    target: bytes
+    headers: Headers
+    body: bytes = b""
+    wants_stream: bool = False
 
 
-class _Lost(Exception):
-    def __init__(self, count: Count, reason: str) -> None:
-        super().__init__(reason)
-        self.count = count
+class Exchanges:
+    """The requests of one worker."""
+
+    def __init__(self, config: GatewayConfig, metrics: Metrics, memory: Retention) -> None:
+        self.key_header = tunnel.KEY_HEADER.encode(), config.key.encode()
+        self.metrics, self.memory = metrics, memory
+        self.dispatcher = Dispatcher(Timeouts(config.silence_timeout_s, config.hold_timeout_s))
+        self.upstreams = Upstreams(config, self.dispatcher, self.act)
+        self.running: dict[Request, Exchange] = {}
+        self._has_held = False
+
+    def tick(self, now: float) -> None:
+        for exchange in self.running.values():
+            exchange.tick()
+        self.dispatcher.tick(now)
+        self.act()
+
+    def act(self) -> None:
+        """Call this after telling the dispatcher anything."""
+        for action in self.dispatcher.take_actions():
+            exchange = self.running[action.request]
+            match action:
+                case Open():
+                    exchange.open(action.attempt)
+                case Close():
+                    exchange.close(action.attempt)
+                case Moved():
+                    exchange.count_move(action)
+                case Refuse():
+                    exchange.refuse()
+                case Fail():
+                    exchange.fail(action.loss, action.message)
+                case _:
+                    assert_never(action)
+        if self._has_held != bool(self.dispatcher.held):
+            self._has_held = not self._has_held
+            self.upstreams.poll_all()
 
 
 class Exchange:
-    def __init__(self, shared: Shared, request: web.BaseRequest, body: bytes) -> None:
-        self._shared, self._request, self._body = shared, request, body
-        self._memory = Allocation(shared.response_memory)
-        self._reply = Reply(request, self._memory, shared.stopping)
-        self._journal: bytearray | None = bytearray()  # None once it has outgrown its memory
-        self._weights: str | None = None
-        self._record = Record()
-        self._held_since: float | None = None
-        self._left_at: dict[Upstream, float] = {}
-        self._is_upstream_stopping = False
-        self._attempt: asyncio.Timeout | None = None  # set while this waits for an upstream's bytes
-        self._silent_s = 0.0
-        self._is_shutting_down = False
-        self._task = asyncio.current_task()
+    """One request, from its first daemon to the one that completes it."""
 
-    async def run(self) -> web.StreamResponse:
-        """Raise ClientGone."""
+    def __init__(
+        self,
+        shared: Exchanges,
+        demand: Demand,
+        outgoing: Outgoing,
+        reply: Reply,
+        on_accepted: Callable[[], object] = lambda: None,
+        on_taken: Callable[[], object] = lambda: None,
+    ) -> None:
+        """`on_accepted` is called when a daemon has the request, and `on_taken` once any works on its whole body."""
+        self._on_accepted = on_accepted
+        self._shared, self._dispatcher, self._outgoing, self._reply = shared, shared.dispatcher, outgoing, reply
+        self._request = Request(demand)
+        self._on_taken: Callable[[], object] | None = on_taken
+        self._readers: dict[Attempt, AttemptReader] = {}  # the current one is last
+        self._journal = bytearray()
+        self._head: tuple[int, Headers] | None = None  # of a response that is held, so that another can replace it
+        self._held = bytearray()
+        self._refusal: tuple[int, Headers, bytes] | None = None
+        self._mismatch = ""
+        self._charged = 0  # for the journal and the held response
+        self._is_reported = False  # the dispatcher knows of output since its last tick
+        self._sent_at = self._dispatcher.now
+        self.daemon: Daemon | None = None
+        self.request_id = ""
+        self.status = 0  # also of an error that has ended a stream
+        self.moves = 0
+        self.first_data_at: float | None = None
+
+    async def run(self) -> None:
+        shared, request = self._shared, self._request
+        shared.running[request] = self
         try:
-            return await self._complete()
-        except Mismatch as error:
-            return await self._fail(_Lost(Count.LOST_MISMATCH, f"the response cannot be resumed: {error}"))
-        except _Lost as error:
-            return await self._fail(error)
-        except asyncio.CancelledError:
-            if not self._is_shutting_down or self._task is None or self._task.uncancel():
-                raise
-            return await self._fail(_Lost(Count.LOST_SHUTDOWN, "the gateway has stopped"))
+            self._dispatcher.on_arrived(request)
+            shared.act()
+            while await self._reply.run_once():
+                if self._readers:
+                    self._reader.set_paused(False)
         finally:
-            self._memory.release()
-            self._shared.trials.release(self._record)
+            self._dispatcher.on_ended(request)
+            shared.act()
+            del shared.running[request]
+            shared.memory.keep(self._forget, 0)
+
+    @property
+    def _reader(self) -> AttemptReader:
+        return next(reversed(self._readers.values()))
 
     def tick(self) -> None:
-        """Silence is counted in ticks, so that a stall of the gateway is not blamed on an upstream."""
-        if self._attempt is not None and not self._attempt.expired():
-            self._silent_s += TICK_S
-            if self._silent_s > self._shared.config.silence_timeout_s:
-                self._attempt.reschedule(0.0)
-
-    def shut_down(self) -> None:
-        self._is_shutting_down = True
-        if self._task is not None:
-            self._task.cancel()
-
-    async def _fail(self, error: _Lost) -> web.StreamResponse:
-        self._shared.counts.add(error.count)
-        log.warning("request_lost", path=self._request.path, sent_bytes=self._reply.sent_bytes, reason=str(error))
-        # Clients retry a 5xx, which must not happen to a request that kills servers.
-        return await self._reply.fail(422 if error.count is Count.LOST_SUSPECT else 503, str(error))
-
-    async def _complete(self) -> web.StreamResponse:
-        while True:
-            upstream = await self._find_upstream()
-            upstream.in_flight += 1
-            try:
-                return await self._try(upstream)
-            except _Left as left:
-                self._leave(upstream, left)
-            finally:
-                upstream.in_flight -= 1
-
-    def _leave(self, upstream: Upstream, left: _Left) -> None:
-        """Prepare the next attempt, or raise _Lost."""
-        shared, sent_bytes = self._shared, self._reply.sent_bytes
-        self._left_at[upstream] = time.monotonic()
-        upstream.on_request_failed()
-        if left.count is not None:
-            shared.counts.add(left.count)
-            log.info("request_moved", upstream=upstream.url, sent_bytes=sent_bytes, reason=str(left))
-        if left.is_loss and shared.trials.on_loss(self._record):
-            reason = f"{self._record.losses} servers died while they had this request, so it is not retried"
-            raise _Lost(Count.LOST_SUSPECT, reason)
-        shared.trials.release(self._record)
-        if not sent_bytes:  # it starts again, on any weights
-            self._journal, self._weights = bytearray(), None
-            self._memory.release()
-        elif self._journal is None:
-            raise _Lost(Count.LOST_MEMORY, f"{left}, and the gateway had no memory to resume the response")
-
-    async def _find_upstream(self) -> Upstream:
-        shared = self._shared
-        self._held_since = self._held_since or time.monotonic()
-        if self._record.is_suspect:
-            await shared.trials.wait_for_turn(self._record)
-        if self._left_at or not (ready := self._find_ready()):
-            ready = await self._hold()
-        return ready[0] if len(ready) == 1 else choose_upstream(ready, identify_conversation(self._body))
-
-    def _find_ready(self) -> list[Upstream]:
-        """An upstream that the request has left counts again after a poll: its address can lead to another daemon."""
-        ready = self._shared.upstreams.find_ready(self._weights)
-        return [one for one in ready if one.polled_at > self._left_at.get(one, -math.inf)]
-
-    async def _hold(self) -> list[Upstream]:
-        """The timeout restarts only when an upstream works on the request, however many others look ready."""
-        shared = self._shared
-        assert self._held_since is not None
-        shared.counts.add(Count.HELD)
-        try:
-            while (left_s := self._held_since + shared.config.hold_timeout_s - time.monotonic()) > 0:
-                try:
-                    async with asyncio.timeout(min(left_s, KEEP_ALIVE_INTERVAL_S)):
-                        return await shared.upstreams.wait_for(self._find_ready)
-                except TimeoutError:
-                    if self._reply.response is not None:
-                        await self._reply.send_comment()
-        finally:
-            shared.counts.add(Count.HELD, -1)
-        raise _Lost(Count.LOST_NO_UPSTREAM, f"no daemon could take the request for {shared.config.hold_timeout_s:g} s")
-
-    async def _try(self, upstream: Upstream) -> web.StreamResponse:
-        """Raise _Left, Mismatch or ClientGone."""
-        journal = self._journal or b""
-        headers = [*make_upstream_headers(self._request), (tunnel.KEY_HEADER, self._shared.config.key)]
-        if journal:
-            headers.append((tunnel.JOURNAL_BYTES_HEADER, str(len(journal))))
-        body = b"".join((journal, self._body))
-        data = body if len(body) <= MAX_INLINE_BYTES else io.BytesIO(body)
-        self._silent_s, self._is_upstream_stopping, is_accepted = 0.0, False, False
-        try:
-            async with (
-                asyncio.timeout(None) as self._attempt,
-                upstream.request(self._request.method, self._request.raw_path, headers, data) as response,
-            ):
-                if response.content_type != tunnel.CONTENT_TYPE:
-                    return await self._relay_plain(response)
-                is_accepted, self._weights = True, self._weights or response.headers.get(tunnel.WEIGHTS_HEADER)
-                self._shared.trials.on_accepted(self._record)
-                return await self._relay_frames(upstream, response)
-        except CONNECTION_ERRORS as error:
-            reason = describe_error(error)
-            count = Count.MOVED_SILENT if isinstance(error, TimeoutError) else Count.MOVED_BROKEN
-            raise _Left(f"the upstream failed: {reason}", count if is_accepted else None, is_loss=is_accepted) from None
-        finally:
-            self._attempt = None
-
-    async def _relay_plain(self, response: aiohttp.ClientResponse) -> web.StreamResponse:
-        """Relay the refusal of a supervisor, which answers while the front end restarts, or of a proxy on the way."""
-        if self._reply.response is not None or response.status in (403, 502, 503, 504):
-            raise _Left(f"it answered {response.status}")
-        self._reply.begin(ResponseHead(response.status, list(response.headers.items())))
-        self._reply.add(await response.read())
-        return await self._reply.finish()
-
-    async def _relay_frames(self, upstream: Upstream, response: aiohttp.ClientResponse) -> web.StreamResponse:
-        reader, reply, attempt = FrameReader(), self._reply, self._attempt
-        while data := await response.content.readany():
-            self._silent_s, self._attempt = 0.0, None  # a client that does not read is not the upstream's fault
-            for kind, payload in reader.feed(data):
-                if kind == Frame.DATA:
-                    reply.add(payload)
-                elif kind == Frame.JOURNAL:
-                    self._add_to_journal(payload)
-                elif kind == Frame.END:
-                    return await reply.finish()
-                else:
-                    await self._on_frame(upstream, kind, payload)
-            if await reply.flush() and self._record.losses_in_a_row:
-                self._shared.trials.clear_suspicion(self._record)
-            self._attempt = attempt
-        raise aiohttp.ServerDisconnectedError("the response has no end")
-
-    def _add_to_journal(self, entries: bytes) -> None:
-        if self._journal is None:
+        dispatcher, request, reply = self._dispatcher, self._request, self._reply
+        self._is_reported = False
+        if reply.is_ended:
             return
-        if len(self._journal) + len(entries) <= tunnel.MAX_JOURNAL_BYTES and self._memory.grow(len(entries)):
+        if reply.is_blocked and request.attempt is not None and request.fallback is None:  # not the daemon's fault
+            dispatcher.on_output(request, bool(reply.sent_bytes))
+        is_stream = reply.is_stream or (self._outgoing.wants_stream and not reply.status)
+        if is_stream and dispatcher.now - self._sent_at >= KEEP_ALIVE_INTERVAL_S and dispatcher.is_waiting(request):
+            self._sent_at = dispatcher.now
+            reply.keep_alive()
+
+    # Actions
+
+    def open(self, attempt: Attempt) -> None:
+        outgoing, reply, demand = self._outgoing, self._reply, self._request.demand
+        if self._readers:
+            self._reader.set_paused(True)
+        if not reply.sent_bytes:  # it starts again, on any weights
+            self._journal, self._request.needs = bytearray(), Needs()
+        self._head, self._held, self._is_reported, self.daemon = None, bytearray(), False, attempt.daemon
+        upstream, headers = self._shared.upstreams[attempt.daemon], [*outgoing.headers]
+        if not any(name == b"host" for name, _ in headers):  # HTTP/1.0
+            headers.append((b"host", upstream.authority))
+        # A response to HEAD has no body for a tunnel, and with the key, a client's probe would be taken for a poll.
+        if outgoing.method != "HEAD" and not outgoing.target.startswith(tunnel.STATUS_PATH.encode()):
+            headers.append(self._shared.key_header)
+        if journal := bytes(self._journal):
+            headers.append((tunnel.JOURNAL_BYTES_HEADER.encode(), b"%d" % len(journal)))
+        if size := len(journal) + len(outgoing.body):
+            headers.append((b"content-length", b"%d" % size))
+        reader = self._readers[attempt] = AttemptReader(
+            self, upstream, reply.sent_bytes, reply.digest.digest(), needs_tunnel=demand.kind is not Kind.CONTROL
+        )
+        head = encode_head(outgoing.method, outgoing.target, headers)
+        reader.send(head, (journal, outgoing.body), may_reuse=demand.is_repeatable)
+
+    def close(self, attempt: Attempt) -> None:
+        self._readers.pop(attempt).close()
+        if self._readers and (current := self._request.attempt) in self._readers:
+            self._is_reported, self.daemon = False, current.daemon
+            self._readers[current].set_paused(False)
+
+    def count_move(self, move: Moved) -> None:
+        if self._request.demand.kind is Kind.GENERATION:
+            self.moves += 1
+            self._shared.metrics.count("requests_moved_total", move.reason)
+            fields = {"request_id": self.request_id or None, "sent_bytes": self._reply.sent_bytes}
+            log.info("request_moved", upstream=move.daemon.url, reason=move.reason.value, **fields)
+
+    def refuse(self) -> None:
+        assert self._refusal is not None
+        self.status = self._refusal[0]
+        self._reply.fail(*self._refusal)
+
+    def fail(self, loss: Loss, message: str) -> None:
+        message += f": {self._mismatch}" if loss is Loss.MISMATCH and self._mismatch else ""
+        if self._request.demand.kind is Kind.GENERATION:
+            self._shared.metrics.count("requests_lost_total", loss)
+            fields = {"request_id": self.request_id or None, "sent_bytes": self._reply.sent_bytes}
+            log.warning("request_lost", reason=message, **fields)
+        # Clients retry a 5xx, which must not happen to a request that kills servers.
+        error = error_response(422, "BadRequestError", message) if loss is Loss.SUSPECT else unavailable(message)
+        self._refusal = error.status_code, error.raw_headers, bytes(error.body)
+        self.refuse()
+
+    # What the current attempt reports
+
+    def on_accepted(self, weights: str) -> None:
+        self._dispatcher.on_accepted(self._request, weights)
+        self._on_accepted()
+
+    def on_head(self, status: int, headers: Headers, request_id: str) -> None:
+        reply, is_stream = self._reply, is_event_stream(headers)
+        if reply.sent_bytes:
+            if not is_stream:
+                self._mismatch = f"the next daemon responded with status {status}"
+                self._dispatcher.on_refused(self._request, status)
+                self._shared.act()
+            return
+        self.request_id = request_id
+        if request_id and self.daemon and self.daemon.status and self.daemon.status.stores_responses:
+            self._dispatcher.on_stored(self._request, request_id)
+        if not is_stream:
+            self._head = status, headers
+        elif not reply.status:
+            reply.start(status, headers)
+        self.status = status
+
+    def on_needs(self, needs: Needs) -> None:
+        if not self._reply.sent_bytes or needs.context > self._request.needs.context:
+            self._request.needs = needs
+
+    def on_replaying(self) -> None:
+        self._dispatcher.on_replaying(self._request)
+
+    def on_output(self, entries: bytes, data: bytes, is_last: bool) -> None:
+        """This runs for every token."""
+        request, reply = self._request, self._reply
+        if self._head is not None:
+            return self._hold(self._head, data, is_last)
+        if not request.is_forgotten:
             self._journal += entries
+        if is_last:
+            self.first_data_at = self.first_data_at or time.monotonic()
+            self._report_output()
+            reply.end(data)
+            self._dispatcher.on_ended(request)
+            return self._shared.act()
+        if data:
+            reply.write(data)
+        if not self._is_reported or not request.has_begun:
+            self._report_output()
+        if len(self._journal) > self._charged:
+            self._charge()
+        if reply.is_blocked:
+            self._reader.set_paused(True)
+
+    def _report_output(self) -> None:
+        self._is_reported, self._sent_at = True, self._dispatcher.now
+        if self.first_data_at is None and self._reply.sent_bytes:
+            self.first_data_at = time.monotonic()
+        self._dispatcher.on_output(self._request, bool(self._reply.sent_bytes))
+        self._shared.act()
+        self._check_taken()
+
+    def _hold(self, head: tuple[int, Headers], data: bytes, is_last: bool) -> None:
+        """Collect a response that is no stream, so that another attempt can replace it until it is complete."""
+        status, request = head[0], self._request
+        self._held += data
+        if status >= HTTPStatus.BAD_REQUEST or self._reply.status:  # a stream may have started while it waited
+            del self._held[MAX_ERROR_BYTES:]
+            if is_last:
+                if self._refusal is None or status != HTTPStatus.NOT_FOUND:  # the daemon that has it knows better
+                    self._refusal = *head, bytes(self._held)
+                self._dispatcher.on_refused(request, status)
+                self._shared.act()
+        elif is_last or request.is_forgotten or request.demand.kind is Kind.CONTROL:
+            data, self._head, self._held = bytes(self._held), None, bytearray()
+            self._reply.start(*head)
+            self.on_output(b"", data, is_last)
         else:
-            self._journal = None
-            self._memory.release()
+            self._report_output()
+            self._charge()
 
-    async def _on_frame(self, upstream: Upstream, kind: int, payload: bytes) -> None:
-        if kind == Frame.RETRY:
-            raise _Left(payload.decode(), Count.MOVED_STOPPING if self._held_since is None else None)
-        self._held_since = None
-        match kind:
-            case Frame.HEAD:
-                self._reply.begin(msgspec.msgpack.decode(payload, type=ResponseHead))
-            case Frame.COMMENT:
-                await self._reply.flush()
-                await self._reply.send_comment()
-            case Frame.FAILED:
-                raise Mismatch(payload.decode())
-            case Frame.STATE if self._should_leave(upstream, payload[0]):
-                raise _Left("the daemon is stopping", Count.MOVED_STOPPING)
+    def on_comment(self) -> None:
+        self._sent_at = self._dispatcher.now
+        self._reply.keep_alive()
 
-    def _should_leave(self, upstream: Upstream, state: int) -> bool:
-        """Leave a stopping daemon if nothing is lost by it. A response that is not streamed would begin again."""
-        if state not in (ServerState.STOPPING, ServerState.HANDING_OVER) or self._journal is None:
-            return False
-        if not self._is_upstream_stopping:
-            self._is_upstream_stopping, self._left_at[upstream] = True, time.monotonic()
-            upstream.poll_now.set()
-        return state == ServerState.HANDING_OVER or (self._reply.is_stream and bool(self._find_ready()))
+    def on_progress(self, progress: Progress) -> None:
+        self._dispatcher.on_progress(self._request, progress)
+        self._shared.act()
+        self._check_taken()
+
+    def on_given_back(self) -> None:
+        self._dispatcher.on_given_back(self._request)
+        self._shared.act()
+
+    def on_mismatch(self, reason: str) -> None:
+        self._mismatch = reason
+        log.info("request_not_resumed", upstream=self.daemon and self.daemon.url, reason=reason)
+        self._dispatcher.on_refused(self._request, 0)
+        self._shared.act()
+
+    def on_broken(self, was_sent: bool) -> None:
+        self._dispatcher.on_broken(self._request, was_sent=was_sent)
+        self._shared.act()
+
+    # Memory
+
+    def _check_taken(self) -> None:
+        if self._on_taken is not None and self._readers and self._reader.has_sent_all:
+            self._on_taken()
+            self._on_taken = None
+            self._charge()
+
+    def _charge(self) -> None:
+        if self._on_taken is not None or self._request.is_forgotten:
+            return
+        self._charged = (len(self._journal) + len(self._held)) * 9 // 8 + CHARGE_STEP_BYTES
+        if len(self._journal) > tunnel.MAX_JOURNAL_BYTES - CHARGE_STEP_BYTES:
+            self._shared.memory.keep(self._forget, 0)
+            return self._forget()
+        self._shared.memory.keep(self._forget, len(self._outgoing.body) + self._charged)
+        self._charged = min(self._charged, tunnel.MAX_JOURNAL_BYTES - CHARGE_STEP_BYTES)
+
+    def _forget(self) -> None:
+        self._request.is_forgotten, self._outgoing.body, self._journal = True, b"", bytearray()
+        self._shared.metrics.count("requests_unprotected_total")

@@ -12,8 +12,9 @@ import structlog
 import uvloop
 
 from elastic_daemon.gateway.config import GatewayConfig
-from elastic_daemon.gateway.metrics import SharedCounts
+from elastic_daemon.gateway.metrics import Metrics
 from elastic_daemon.gateway.server import ABORT_TIMEOUT_S, GatewayServer
+from elastic_daemon.gateway.upstream_list import UpstreamList
 from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S
 from elastic_daemon.node.processes.exit_status import log_child_event
 from elastic_daemon.node.processes.loop_child import LoopChild
@@ -32,6 +33,7 @@ DRAIN_SIGNAL, ABORT_SIGNAL = signal.SIGUSR1, signal.SIGUSR2
 
 def run_gateway(
     config: GatewayConfig,
+    upstreams: UpstreamList,
     listeners: Sequence[socket.socket],
     workers: int,
     notifier: SystemdNotifier,
@@ -39,17 +41,15 @@ def run_gateway(
     log_name: str = "gateway_worker",
 ) -> int:
     """Serve until one of `stop_signals`, and drain. Another one ends the requests at once."""
-    signals = {*stop_signals, signal.SIGCHLD}
+    signals = {*stop_signals, signal.SIGCHLD, signal.SIGHUP}
     signal.pthread_sigmask(signal.SIG_BLOCK, {*signals, DRAIN_SIGNAL, ABORT_SIGNAL})
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    counts = SharedCounts(workers)
-    children = [
-        LoopChild(f"gateway worker {n}", partial(_serve, config, listeners, counts, n), RESTART_POLICY, uvloop.run)
-        for n in range(workers)
-    ]
+    serve = partial(_serve, config, upstreams, listeners, Metrics(workers))
+    children = [LoopChild(f"gateway worker {n}", partial(serve, n), RESTART_POLICY, uvloop.run) for n in range(workers)]
 
     def is_stop_requested() -> bool:
         received = signal.sigtimedwait(signals, min(POLL_INTERVAL_S, *(child.next_poll_s for child in children)))
+        if received is not None and received.si_signo == signal.SIGHUP and config.upstreams_file is not None:
+            upstreams.reload()
         return received is not None and received.si_signo in stop_signals
 
     def stop_workers(signum: int, timeout_s: float) -> None:
@@ -76,9 +76,11 @@ def run_gateway(
     return 0  # any remaining worker dies with this process
 
 
-async def _serve(config: GatewayConfig, listeners: Sequence[socket.socket], counts: SharedCounts, index: int) -> None:
-    counts.claim_row(index)
-    server, loop = GatewayServer(config, counts), asyncio.get_running_loop()
+async def _serve(
+    config: GatewayConfig, upstreams: UpstreamList, listeners: Sequence[socket.socket], metrics: Metrics, index: int
+) -> None:
+    metrics.claim(index)
+    server, loop = GatewayServer(config, metrics, upstreams), asyncio.get_running_loop()
     loop.add_signal_handler(DRAIN_SIGNAL, server.drain)
     loop.add_signal_handler(ABORT_SIGNAL, server.abort)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {DRAIN_SIGNAL, ABORT_SIGNAL})

@@ -1,127 +1,96 @@
-"""The client's side of a request. It sends each byte of a response once, however often an upstream repeats it."""
+"""The client's side of a request. It has each byte of a response once, and an end that tells the truth."""
 
-import asyncio
-import hashlib
-import json
+from collections import deque
+from http import HTTPStatus
 from typing import Final
 
-from aiohttp import web
+from starlette.types import Message, Send
+from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
+from xxhash import xxh3_128
 
-from elastic_daemon.gateway.headers import filter_headers
-from elastic_daemon.gateway.memory import Allocation
-from elastic_daemon.wire.tunnel import KEEP_ALIVE_COMMENT, ResponseHead
+from elastic_daemon.api.error_responses import EVENT_STREAM, format_error_event
+from elastic_daemon.api.http_protocol import try_write_chunk
+from elastic_daemon.api.route_policy import ErrorFormat
+from elastic_daemon.gateway.connection import Headers
+from elastic_daemon.wire.tunnel import KEEP_ALIVE_COMMENT
 
-EVENT_STREAM: Final = "text/event-stream"
-
-
-class Mismatch(Exception):
-    """A resumed response does not begin with what the client has."""
-
-
-class ClientGone(Exception):
-    pass
+STREAM_HEADERS: Final = [(b"content-type", f"{EVENT_STREAM}; charset=utf-8".encode())]
 
 
-def make_error(status: int, message: str) -> dict[str, object]:
-    """Return a body that both OpenAI's and Anthropic's clients understand."""
-    kind = "api_error" if status >= 500 else "invalid_request_error"
-    return {"type": "error", "error": {"type": kind, "message": message, "param": None, "code": status}}
-
-
-def make_error_response(status: int, message: str) -> web.Response:
-    return web.json_response(
-        make_error(status, message), status=status, headers={"Retry-After": "1"} if status == 503 else None
-    )
+def is_event_stream(headers: Headers) -> bool:
+    return any(name == b"content-type" and value.startswith(EVENT_STREAM.encode()) for name, value in headers)
 
 
 class Reply:
-    """Call `begin` for each attempt, then `add` and `flush` as its data arrives.
+    """Its methods do not block. What cannot be written at once is left to `run_once`, in the request's task.
 
-    A stream is sent as it comes. Any other response is held until it is complete, if `memory` allows, so that another
-    attempt can replace it.
+    The tokens of a stream bypass `send` and go to uvicorn's transport, because waking a task would double their cost.
     """
 
-    def __init__(self, request: web.BaseRequest, memory: Allocation, stopping: asyncio.Event) -> None:
-        self._request, self._memory, self._stopping = request, memory, stopping
-        self.response: web.StreamResponse | None = None  # set once the client has the headers
-        self.is_stream = False
+    def __init__(self, cycle: RequestResponseCycle, send: Send, error_format: ErrorFormat) -> None:
+        self._cycle, self._send, self._error_format = cycle, send, error_format
+        self._messages: deque[Message] = deque()
+        self.status = 0  # once the response has started
+        self.is_stream = self.is_ended = False
         self.sent_bytes = 0
-        self._head: ResponseHead | None = None
-        self._unsent: list[bytes] = []
-        self._is_held = False
-        self._digest = hashlib.sha256()  # of the sent data
-        self._replayed = hashlib.sha256()
-        self._to_skip = 0
-        self._ends_event = True
+        self.digest = xxh3_128()  # of these bytes
+        self._last_data = b"\n\n"
 
-    def begin(self, head: ResponseHead) -> None:
-        """Raise Mismatch."""
-        if self.response is not None and head.status != self.response.status:
-            raise Mismatch(f"the next upstream answered with status {head.status}")
-        self._head, self._unsent = head, []
-        self.is_stream = any(name.lower() == "content-type" and EVENT_STREAM in value for name, value in head.headers)
-        self._is_held = not self.is_stream and self.response is None
-        self._replayed, self._to_skip = hashlib.sha256(), self.sent_bytes
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the client reads more slowly than the daemon writes."""
+        return bool(self._messages) and self._cycle.flow.write_paused
 
-    def add(self, data: bytes) -> None:
-        """Raise Mismatch."""
-        if self._to_skip:
-            repeated, data = data[: self._to_skip], data[self._to_skip :]
-            self._replayed.update(repeated)
-            self._to_skip -= len(repeated)
-            if not self._to_skip and self._replayed.digest() != self._digest.digest():
-                raise Mismatch("the replay differs from what the client has received")
-        if data:
-            self._unsent.append(data)
-            self._is_held = self._is_held and self._memory.grow(len(data))
+    def start(self, status: int, headers: Headers) -> None:
+        self.status, self.is_stream = status, is_event_stream(headers)
+        self._add({"type": "http.response.start", "status": status, "headers": headers})
 
-    async def flush(self) -> bool:
-        """Send what may be sent, and return whether that was anything. Raise ClientGone."""
-        if self._is_held or not self._unsent:
-            return False
-        data, self._unsent = b"".join(self._unsent), []
-        self._digest.update(data)
+    def write(self, data: bytes) -> None:
+        self.digest.update(data)
         self.sent_bytes += len(data)
-        self._ends_event = data.endswith(b"\n\n")
-        await self._write(data)
-        return True
+        self._last_data = data
+        if self._messages or not try_write_chunk(self._cycle, data):
+            self._add({"type": "http.response.body", "body": data, "more_body": True})
 
-    async def send_comment(self) -> None:
-        """Keep the connection of a stream from looking idle. Raise ClientGone."""
-        if self.is_stream and self._ends_event:
-            await self._write(KEEP_ALIVE_COMMENT)
+    def keep_alive(self) -> None:
+        """Keep the connection of a stream from looking idle. This starts the stream if no daemon has."""
+        if not self.status:
+            self.start(HTTPStatus.OK, STREAM_HEADERS)
+        if self.is_stream and self._last_data.endswith(b"\n\n") and not self.is_blocked:
+            self._add({"type": "http.response.body", "body": KEEP_ALIVE_COMMENT, "more_body": True})
 
-    async def finish(self) -> web.StreamResponse:
-        """Raise Mismatch or ClientGone."""
-        if self._to_skip:
-            raise Mismatch("the replay is shorter than what the client has received")
-        assert self._head is not None
-        if self.response is None:  # one write for the headers and the body
-            return web.Response(
-                status=self._head.status, headers=filter_headers(self._head.headers), body=b"".join(self._unsent)
-            )
-        await self.flush()
-        return self.response
+    def end(self, data: bytes = b"") -> None:
+        self.is_ended = True
+        self._add({"type": "http.response.body", "body": data})
 
-    async def fail(self, status: int, message: str) -> web.StreamResponse:
-        """End the response in a way that no client can take for success. Raise ClientGone."""
-        if self.response is None:
-            return make_error_response(status, message)
-        if self.is_stream:
-            event = f"event: error\ndata: {json.dumps(make_error(status, message))}\n\n"
-            await self._write(event.encode() if self._ends_event else f"\n\n{event}".encode())
-        elif (transport := self._request.transport) is not None:
-            transport.abort()
-        return self.response
+    def fail(self, status: int, headers: Headers, body: bytes) -> None:
+        """Send an error response, or end a response that has started in a way that no client takes for success."""
+        if not self.status:
+            self.start(status, headers)
+            self.end(body)
+        elif self.is_stream:
+            separator = b"" if self._last_data.endswith(b"\n\n") else b"\n\n"
+            self.end(separator + format_error_event(self._error_format, status, body))
+        else:
+            self.is_ended = self._cycle.disconnected = True
+            self._cycle.transport.close()
+            self._cycle.message_event.set()
 
-    async def _write(self, data: bytes) -> None:
-        try:
-            if self.response is None:
-                assert self._head is not None
-                self.response = web.StreamResponse(status=self._head.status, headers=filter_headers(self._head.headers))
-                if self._stopping.is_set():
-                    self.response.force_close()
-                await self.response.prepare(self._request)
-            await self.response.write(data)
-        except ConnectionError as error:  # it must not count as the upstream's
-            raise ClientGone from error
+    async def run_once(self) -> bool:
+        """Wait for something to send, and send it. Return False once the response has ended or the client is gone."""
+        cycle = self._cycle
+        if not self._messages and not cycle.disconnected:
+            if not cycle.more_body:  # uvicorn would buffer an unread body
+                cycle.flow.resume_reading()  # to notice a disconnect
+            await cycle.message_event.wait()
+        cycle.message_event.clear()
+        while self._messages:
+            await self._send(self._messages[0])
+            self._messages.popleft()
+        if self.is_ended:
+            cycle.message_event.set()  # it may also have announced a body, which the next reader needs
+        return not (self.is_ended or cycle.disconnected)
+
+    def _add(self, message: Message) -> None:
+        self._messages.append(message)
+        self._cycle.message_event.set()

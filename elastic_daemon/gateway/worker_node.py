@@ -16,6 +16,7 @@ import msgspec
 from elastic_daemon.cluster.client_ports import STOP_SIGNAL, GatewayArguments
 from elastic_daemon.gateway.config import GatewayConfig, Target
 from elastic_daemon.gateway.process import run_gateway
+from elastic_daemon.gateway.upstream_list import UpstreamList
 from elastic_daemon.node.processes.fork import CONTROL_SIGNALS
 from elastic_daemon.node.processes.startup import set_process_title
 from elastic_daemon.settings.schema import FOREVER_S
@@ -49,7 +50,7 @@ def main(arguments: GatewayArguments) -> int:
     listeners = [socket.socket(fileno=fd) for fd in arguments.listen_fds]
     workers = min(MAX_WORKERS, max(1, len(os.sched_getaffinity(0)) // CPUS_PER_WORKER))
     notifier = SystemdNotifier(NotifyConfig.pop_from_env())  # the agent has removed the variables
-    return run_gateway(config, listeners, workers, notifier, {STOP_SIGNAL}, log_name="carrier")
+    return run_gateway(config, UpstreamList(config), listeners, workers, notifier, {STOP_SIGNAL}, log_name="carrier")
 
 
 if __name__ == "__main__":

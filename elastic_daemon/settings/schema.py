@@ -25,6 +25,7 @@ BUNDLED_MODEL = Path(__file__).parents[1] / "models" / "tiny_moe"
 BUNDLED_NAME = "tiny-moe"
 BUNDLED_FLAGS = ("--dtype", "float32", "--kv-cache-memory-bytes", str(64 << 20))
 BUNDLED_SURVIVE_LOSSES = 2
+GATEWAY_SHUTDOWN_TIMEOUT_S = 600.0
 
 MAX_RANKS = 1024
 
@@ -205,7 +206,9 @@ class Settings(BaseModel):
     )
     hold_timeout: float = _reloadable(60.0, ge=0, description="seconds to hold requests while nothing is served")
     start_timeout: float = _reloadable(300.0, gt=0, description="seconds that a starting rank may make no progress")
-    shutdown_timeout: float = _reloadable(5.0, ge=0, description="seconds for requests to finish at shutdown")
+    shutdown_timeout: float = _reloadable(
+        5.0, ge=0, description="seconds for requests to finish at shutdown; 600 with gateway_key"
+    )
     watchdog: WatchdogMode = Field(WatchdogMode.SPAWN, description="run a watchdog, use an external one, or use none")
     watchdog_flags: tuple[str, ...] = Field((), description="flags for the spawned `elastic-watchdog run`")
     spare_gpus: int = Field(0, ge=0, le=71, description="idle simulated GPUs with --device cpu")
@@ -469,6 +472,12 @@ class Settings(BaseModel):
                 "WATCHDOG_FLAGS in watchdog.env)"
             )
         return value
+
+    @model_validator(mode="before")
+    @classmethod
+    def _wait_for_gateways(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """Behind a gateway, only the responses that no other daemon can continue delay a stop."""
+        return {"shutdown_timeout": GATEWAY_SHUTDOWN_TIMEOUT_S, **values} if values.get("gateway_key") else values
 
     @model_validator(mode="after")
     def _check_autoscale(self) -> Self:

@@ -58,6 +58,7 @@ class FrontendStats:
     resuming: int = 0
     load: p.LoadSampled | None = None
     non_finite_logits: dict[str, int] = field(default_factory=dict)
+    relayed: int = 0  # the part of `in_flight` that gateways would save
 
 
 @dataclass(frozen=True)
@@ -119,6 +120,7 @@ class Membership:
     cache_generation: int = 0
     distrusted_since: float = 0.0
     weights: str = ""
+    is_unavailable: bool = False  # too few ranks remain for a recovery
 
     @property
     def target_ranks(self) -> tuple[int, ...]:

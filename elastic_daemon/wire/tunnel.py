@@ -5,10 +5,12 @@ real response. To resume a stream, the gateway puts its journal before the reque
 journal. `GET /readyz` with the key returns a `ServerStatus`.
 """
 
+from __future__ import annotations
+
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import IntEnum
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -16,6 +18,8 @@ HEADER_PREFIX: Final = "x-elastic-gateway-"
 KEY_HEADER: Final = f"{HEADER_PREFIX}key"
 JOURNAL_BYTES_HEADER: Final = f"{HEADER_PREFIX}journal-bytes"
 WEIGHTS_HEADER: Final = f"{HEADER_PREFIX}weights"
+FORWARDED_FOR: Final = b"x-forwarded-for"
+"""A gateway adds this last, with its client's address."""
 CONTENT_TYPE: Final = "application/vnd.elastic-daemon.tunnel.v1"
 STATUS_PATH: Final = "/readyz"
 KEEP_ALIVE_COMMENT: Final = b": keep-alive\n\n"
@@ -32,14 +36,15 @@ class Frame(IntEnum):
     HEAD = 3  # a `ResponseHead`
     END = 4
     COMMENT = 5  # an SSE comment, which depends on timing
-    STATE = 6  # one byte with a `ServerState`
+    STATE = 6  # a `Progress`
     RETRY = 7  # this server has given the request up, but another one may serve it; the payload is the reason
-    FAILED = 8  # the stream cannot be resumed anywhere; the payload is the reason
+    FAILED = 8  # this daemon cannot resume the stream; the payload is the reason
+    NEEDS = 9  # the `Needs` of the data that follows
 
 
 class ServerState(IntEnum):
     READY = 1  # also during a recovery
-    UNAVAILABLE = 2
+    UNAVAILABLE = 2  # it is starting, or has too few ranks
     STOPPING = 3  # running requests may finish
     HANDING_OVER = 4  # a standby takes over as soon as they have left
 
@@ -49,19 +54,65 @@ class ServerState(IntEnum):
 
 
 class ServerStatus(msgspec.Struct, frozen=True):
-    """`weights` identifies the model. Without `has_room`, a new request would wait or be rejected."""
+    """What a daemon can do. `weights` identifies the model, and `models` has the digest of each name's adapter, or "".
+
+    Without `has_room`, a new request would wait or be rejected. `stalled_s` is as in `Progress`. `edge` has the options
+    of `add_edge_middleware`.
+    """
 
     state: ServerState
     weights: str
     has_room: bool
+    models: dict[str, str] = {}
+    stalled_s: float = 0.0
+    max_model_len: int = 0
+    max_body_bytes: int = 1 << 62
+    stores_responses: bool = False
+    edge: dict[str, Any] = {}
+
+
+_PROGRESS: Final = struct.Struct("!Bf?")
+
+
+class Progress(NamedTuple):
+    """For `stalled_s`, the daemon has had requests or no group, and has finished no step.
+
+    `is_distrusted` means that it has found corruption, and has yet to confirm the stream's tokens.
+    """
+
+    state: ServerState
+    stalled_s: float = 0.0
+    is_distrusted: bool = False
+
+    def encode(self) -> bytes:
+        return _PROGRESS.pack(*self)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Progress:
+        state, *rest = _PROGRESS.unpack_from(payload.ljust(_PROGRESS.size, b"\0"))
+        return cls(ServerState(state), *rest)
+
+
+class Needs(msgspec.Struct, frozen=True, array_like=True):
+    """Besides the weights, a daemon needs this adapter and context length to continue a stream."""
+
+    adapter: str = ""
+    context: int = 0
 
 
 class ResponseHead(msgspec.Struct, frozen=True, array_like=True):
     status: int
     headers: list[tuple[str, str]]
+    request_id: str = ""
+
+
+def is_status_poll(scope: Mapping[str, Any]) -> bool:
+    """`scope` is a request's ASGI scope."""
+    return scope.get("path") == STATUS_PATH and KEY_HEADER.encode() in dict(scope["headers"])
 
 
 _FRAME_HEADER: Final = struct.Struct("!BI")
+_DATA, _JOURNAL = int(Frame.DATA), int(Frame.JOURNAL)  # an enum's members are slow to look up
 
 
 def encode_frame(kind: Frame, payload: bytes = b"") -> bytes:
@@ -74,6 +125,14 @@ class FrameReader:
     def __init__(self) -> None:
         self._parts: list[bytes] = []
         self._missing = 0  # of the first incomplete frame
+
+    def split_token(self, data: bytes) -> tuple[bytes, bytes] | None:
+        """Return the payloads if `data` is one JOURNAL and one DATA frame, as for most tokens. Otherwise `feed` it."""
+        if not self._parts and len(data) > 5 and data[0] == _JOURNAL:
+            end = 5 + int.from_bytes(data[1:5])
+            if data[end : end + 5] == _FRAME_HEADER.pack(_DATA, max(len(data) - end - 5, 0)):
+                return data[5:end], data[end + 5 :]
+        return None
 
     def feed(self, data: bytes) -> Iterator[tuple[int, bytes]]:
         """Yield the kind and payload of each frame that `data` completes. Exhaust the result before the next call."""

@@ -51,7 +51,7 @@ timeouts:
   start: 1800
   # For running requests to finish when a head or the single pod stops. Without gateways, longer ones are cut.
   shutdown: 60
-  # For running requests to finish when a gateway stops. Longer ones are cut.
+  # For running requests to finish when a gateway stops, or a single pod behind one. Longer ones are cut.
   gateway: 600
   # For a request to wait while nothing is served. With gpusPerNode and no gateways, at least shutdown + 30.
   hold: 90
@@ -131,8 +131,9 @@ gateway:
   replicas: 2
   # Flags of `elastic-daemon gateway`, such as [--workers=4].
   extraArgs: []
+  # Without a request or limit for memory, the pod requests --max-memory (1 GiB) for each worker.
   resources:
-    requests: {cpu: 500m, memory: 256Mi}
+    requests: {cpu: 500m}
   nodeSelector: {}
   tolerations: []
   affinity: {}

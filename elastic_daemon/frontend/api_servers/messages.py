@@ -29,6 +29,12 @@ class PacketType(IntEnum):
     """An `EngineCoreRequest` from an API server."""
     OUTPUTS = 2
     """A list of `EngineCoreOutputs` for the receiving API server's requests."""
+    ADD_NODE_REQUEST = 3
+    ADD_GATEWAY_REQUEST = 4
+
+
+ADD_REQUEST_BY_ORIGIN = (PacketType.ADD_REQUEST, PacketType.ADD_NODE_REQUEST, PacketType.ADD_GATEWAY_REQUEST)
+STATUS_INTERVAL_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -53,6 +59,7 @@ class ApiServerStatus:
     rejected: int
     rejection_reason: str | None
     drained: bool = False
+    held_relayed: int = 0  # the part of `held` that came through a gateway
 
 
 @dataclass(frozen=True)

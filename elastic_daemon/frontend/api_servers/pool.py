@@ -26,6 +26,7 @@ from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.api_servers.handle import ApiServerHandle
 from elastic_daemon.frontend.api_servers.launcher import ApiServerLauncher
 from elastic_daemon.frontend.api_servers.messages import (
+    ADD_REQUEST_BY_ORIGIN,
     CLIENT_CONNECTION,
     FROM_API_SERVER,
     NODE_CONNECTION,
@@ -52,6 +53,7 @@ from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.http_server import DRAIN_POLL_INTERVAL_S, AdmissionStats
 from elastic_daemon.frontend.load_metrics import add_held_requests, set_cache_info, set_lora_info
 from elastic_daemon.frontend.requests.availability import NotServedError, describe_send_failure
+from elastic_daemon.frontend.requests.origin import CURRENT_ORIGIN, Origin
 from elastic_daemon.node.processes.event_loop_liveness import HANG_POLL_INTERVAL_S, HANG_TIMEOUT_S
 from elastic_daemon.node.processes.startup import STACK_DUMP_DELAY_S
 from elastic_daemon.telemetry.exposition import MetricFamily, merge_families
@@ -242,7 +244,8 @@ class ApiServerPool:
                 kind, frames = await read_packet(process.reader)
             except (asyncio.IncompleteReadError, ConnectionError):
                 break
-            if kind is PacketType.ADD_REQUEST:
+            if kind in ADD_REQUEST_BY_ORIGIN:
+                CURRENT_ORIGIN.set(Origin(ADD_REQUEST_BY_ORIGIN.index(kind)))
                 request: EngineCoreRequest = self._decoder.decode(frames)
                 self._process_by_request[request.request_id] = process
                 self._add_tasks[request.request_id] = asyncio.create_task(self._add_request(process, request))
@@ -258,8 +261,9 @@ class ApiServerPool:
         self._rejected_by_exited += process.status.rejected
         process.close()
         requests = [request_id for request_id, owner in self._process_by_request.items() if owner is process]
+        relayed = self._client.count_from(Origin.NODE, requests) + process.status.held_relayed
+        lost = len(requests) + process.status.held - relayed
         self._abort(requests)
-        lost = len(requests) + process.status.held
         if self.stopping and not lost:
             return
         self._on_requests_lost(lost)
@@ -471,7 +475,8 @@ class ApiServerPool:
         reasons = [status.rejection_reason for status in statuses]
         reason = reasons[0] if reasons and None not in reasons else None  # only if all API servers reject
         rejected = self._rejected_by_exited + sum(status.rejected for status in statuses)
-        return AdmissionStats(rejected, reason, sum(status.held for status in statuses))
+        held, relayed = sum(status.held for status in statuses), sum(status.held_relayed for status in statuses)
+        return AdmissionStats(rejected, reason, held, relayed)
 
     async def aclose(self) -> None:
         for process in self._processes:

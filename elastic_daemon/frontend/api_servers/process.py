@@ -14,6 +14,7 @@ from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.api_servers.launcher import ApiServerSockets
 from elastic_daemon.frontend.api_servers.messages import (
     NODE_CONNECTION,
+    STATUS_INTERVAL_S,
     TO_API_SERVER,
     ApiServerReady,
     ApiServerStatus,
@@ -45,8 +46,6 @@ from elastic_daemon.wire.codec import MAX_LINE_BYTES
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 from watchdog.system.threads import install_caller_runs_executor
-
-STATUS_INTERVAL_S = 0.5
 
 
 class ApiServerProcess:
@@ -150,7 +149,7 @@ class ApiServerProcess:
                 if (future := self._pending_calls.pop(call_id, None)) is not None and not future.done():
                     future.set_result(expanded)
             case GroupLoad():
-                self._client.reported_load = message
+                self._client.on_load(message)
             case SupervisorLost():
                 self._api.on_supervisor_lost()
             case DrainApiServer(reason):
@@ -168,12 +167,9 @@ class ApiServerProcess:
         return await asyncio.to_thread(format_families, await future)  # thousands of lines would stall the streams
 
     def _send_status(self) -> None:
-        api, stats, held = self._api, self._api.admission_stats, self._client.availability.num_held
-        self._send(
-            ApiServerStatus(
-                api.connections, self._connections_received, held, stats.rejected, stats.rejection_reason, api.drained
-            )
-        )
+        api, stats, availability = self._api, self._api.admission_stats, self._client.availability
+        counts = api.connections, self._connections_received, availability.num_held, stats.rejected
+        self._send(ApiServerStatus(*counts, stats.rejection_reason, api.drained, availability.num_held_relayed))
 
     async def _report_drained(self) -> None:
         await self._api.wait_drained()

@@ -85,6 +85,11 @@ class BaseEngineClient(AsyncMPClient):
     def load(self) -> GroupLoad:
         raise NotImplementedError
 
+    @property
+    def stalled_s(self) -> float:
+        """As in `GroupLoad`, but current and cheap."""
+        raise NotImplementedError
+
     def _set_membership(self, membership: Membership) -> None:
         for incarnation in membership.ranks.keys() - self._membership.ranks.keys():
             self._kv_cache_groups = []  # vLLM 0.36 requires equal groups, but a rank on fewer GPUs may differ

@@ -4,7 +4,7 @@ import asyncio
 import copy
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -30,6 +30,7 @@ from elastic_daemon.frontend.requests.ledger import Ledger, MigrationSummary
 from elastic_daemon.frontend.requests.ledger_entry import LedgerEntry
 from elastic_daemon.frontend.requests.load_sampler import LoadSampler
 from elastic_daemon.frontend.requests.non_finite import NonFiniteRetries
+from elastic_daemon.frontend.requests.origin import CURRENT_ORIGIN, Origin
 from elastic_daemon.frontend.requests.poison import MAX_CRASHES, MAX_DEATHS, REMEMBERED_S, CrashMemory
 from elastic_daemon.frontend.requests.rebalance import (
     MAX_MOVES_PER_PASS,
@@ -93,6 +94,7 @@ class ElasticClient(ZmqEngineClient):
         """(request id, reason, status) of requests that cannot go on, which the consumer must fail."""
         self._crash_memory = CrashMemory()
         self._served_epoch = 0
+        self._progress_at, self._is_saturated = time.monotonic(), False
         self._pending_migration = MigrationSummary(0, (), ())
         self._early_exits: dict[int, bool] = {}
         """Whether each rank crashed, for exits reported before the membership without that rank."""
@@ -123,7 +125,26 @@ class ElasticClient(ZmqEngineClient):
     def load(self) -> GroupLoad:
         loads = [self.ledger.loads[incarnation] for incarnation in self._membership.ranks]
         waiting = self.num_held + sum(max(load.requests - load.running, 0) for load in loads)
-        return GroupLoad(waiting, sum(load.kv_cache_usage for load in loads if load.requests) / max(len(loads), 1))
+        usage = sum(load.kv_cache_usage for load in loads if load.requests) / max(len(loads), 1)
+        return GroupLoad(waiting, usage, self._is_saturated, self.stalled_s)
+
+    @property
+    def stalled_s(self) -> float:
+        return 0.0 if self._is_idle else time.monotonic() - self._progress_at
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._membership.serving and not len(self.ledger)
+
+    def _note_work(self) -> None:
+        """Call this before anything that may end the idle state."""
+        if self._is_idle:
+            self._progress_at = time.monotonic()
+
+    def count_from(self, origin: Origin, request_ids: Iterable[str] | None = None) -> int:
+        """Count those of these requests, or of all, that came from `origin` or a later one."""
+        entries = self.ledger.entries if request_ids is None else filter(None, map(self.ledger.get, request_ids))
+        return sum(entry.origin >= origin for entry in entries)
 
     @property
     def protected_share(self) -> float | None:
@@ -136,7 +157,9 @@ class ElasticClient(ZmqEngineClient):
         """Return the load for the autoscaler, or None while the group does not serve or is moving requests."""
         membership, held = self._membership, self.availability.num_held + held_elsewhere
         ranks = tuple(membership.ranks) if membership.serving and not membership.draining else ()
-        return self._load_sampler.sample(time.monotonic(), ranks, held, refused)
+        sample = self._load_sampler.sample(time.monotonic(), ranks, held, refused)
+        self._is_saturated = sample is not None and sample.queued > 0
+        return sample
 
     def in_flight_by_rank(self) -> dict[int, int]:
         return {rank: self.ledger.count_owned(incarnation) for incarnation, rank in self._membership.ranks.items()}
@@ -185,6 +208,7 @@ class ElasticClient(ZmqEngineClient):
         """Apply a change of the group, or of its draining ranks."""
         if membership.epoch < self._membership.epoch:
             return MembershipResult()
+        self._note_work()
         self._load_sampler.on_group_change(time.monotonic())
         gone = self._membership.ranks.keys() - membership.ranks.keys()
         for incarnation in gone:
@@ -385,10 +409,12 @@ class ElasticClient(ZmqEngineClient):
             owner = self.ledger.loads.route(self._membership.target_ranks, *size, lora_id, prefix)
         priority = request.priority if self.vllm_config.scheduler_config.policy == "priority" else 0
         epoch = self._membership.epoch
+        self._note_work()
         entry = self.ledger.admit(
             request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch, output
         )
         entry.suspicion.crashes, entry.suspicion.group = crashes, get_group(request.sampling_params)
+        entry.origin = CURRENT_ORIGIN.get()
         self._trace_attempt(request.request_id, request, owner, len(output))
         await self._submit_attempt(request.request_id, request, owner)
 
@@ -463,6 +489,7 @@ class ElasticClient(ZmqEngineClient):
             if stats.prefix_cache_stats.reset:
                 self.ledger.caches.on_prefix_cache_reset(incarnation)
         now = time.monotonic()  # vLLM gets all times on this clock: nodes have their own, and requests move
+        self._progress_at = now
         delivered = self._deliver_outputs(outputs.outputs, incarnation, now, now - outputs.timestamp)
         self._retry_orphans()
         if delivered or outputs.scheduler_stats:

@@ -9,11 +9,19 @@ from vllm.config import VllmConfig
 from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
-from elastic_daemon.frontend.api_servers.messages import AbortRequests, Frame, PacketType, encode_control, encode_packet
+from elastic_daemon.frontend.api_servers.messages import (
+    ADD_REQUEST_BY_ORIGIN,
+    STATUS_INTERVAL_S,
+    AbortRequests,
+    Frame,
+    encode_control,
+    encode_packet,
+)
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.requests.admission import SharedRequestCounts
 from elastic_daemon.frontend.requests.availability import NotServedError
+from elastic_daemon.frontend.requests.origin import CURRENT_ORIGIN
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.frontend_messages import Membership
 
@@ -29,12 +37,22 @@ class ApiServerEngineClient(BaseEngineClient):
         """`send` writes a packet to the front end."""
         super().__init__(config, hold_timeout_s, zmq.Context(), shared_counts)
         self._send = send
-        self.reported_load = GroupLoad()
+        self._load, self._load_at = GroupLoad(), time.monotonic()
         self._encoder, self._decoder = MsgpackEncoder(), MsgpackDecoder(list[EngineCoreOutputs])
 
     @property
     def load(self) -> GroupLoad:
-        return self.reported_load
+        return self._load
+
+    @property
+    def stalled_s(self) -> float:
+        """A front end that has fallen silent is a stall too."""
+        age_s = time.monotonic() - self._load_at
+        is_stalled = max(self._load.stalled_s, age_s - STATUS_INTERVAL_S) > STATUS_INTERVAL_S
+        return self._load.stalled_s + age_s * is_stalled
+
+    def on_load(self, load: GroupLoad) -> None:
+        self._load, self._load_at = load, time.monotonic()
 
     def on_membership(self, membership: Membership) -> None:
         self._set_membership(membership)
@@ -55,7 +73,8 @@ class ApiServerEngineClient(BaseEngineClient):
         if request.abort_immediately:
             return
         await self._queue_until_serving(request.request_id)
-        self._send(encode_packet(PacketType.ADD_REQUEST, self._encoder.encode(VLLM.to_wire_request(request))))
+        frames = self._encoder.encode(VLLM.to_wire_request(request))
+        self._send(encode_packet(ADD_REQUEST_BY_ORIGIN[CURRENT_ORIGIN.get()], frames))
 
     async def abort_requests_async(self, request_ids: list[str]) -> None:
         self.abort_nowait(request_ids)

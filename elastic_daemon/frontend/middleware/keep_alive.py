@@ -7,11 +7,9 @@ from collections.abc import Awaitable
 from starlette.datastructures import Headers
 from starlette.types import Message, Send
 
-from elastic_daemon.api.error_responses import format_error_event
+from elastic_daemon.api.error_responses import EVENT_STREAM, format_error_event
 from elastic_daemon.api.route_policy import ErrorFormat
 from elastic_daemon.wire.tunnel import KEEP_ALIVE_COMMENT
-
-EVENT_STREAM = "text/event-stream"
 
 
 class KeepAliveSender:

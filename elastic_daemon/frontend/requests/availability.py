@@ -7,6 +7,7 @@ from http import HTTPStatus
 from vllm.exceptions import GracefulHTTPError
 
 from elastic_daemon.frontend.requests.admission import DISPLACED_REASON, HttpRequest, get_current_request
+from elastic_daemon.frontend.requests.origin import CURRENT_ORIGIN, Origin
 from elastic_daemon.wire.frontend_messages import Membership
 
 
@@ -31,6 +32,7 @@ class Availability:
     def __init__(self, hold_timeout_s: float) -> None:
         self.hold_timeout_s = hold_timeout_s
         self.num_held = 0
+        self.num_held_relayed = 0  # the part of them that came through a gateway
         self._serving = False
         self._hold_released = asyncio.Event()  # set while serving, or when requests are no longer held
         self._hold, self._reason = True, "starting"
@@ -67,6 +69,7 @@ class Availability:
     async def _hold_request(self, request: HttpRequest) -> None:
         timeout = asyncio.timeout(self.hold_timeout_s)
         self.num_held += 1
+        self.num_held_relayed += (is_relayed := CURRENT_ORIGIN.get() is not Origin.CLIENT)
         request.holds.add(timeout)
         try:
             with contextlib.suppress(TimeoutError):
@@ -76,3 +79,4 @@ class Availability:
         finally:
             request.holds.remove(timeout)
             self.num_held -= 1
+            self.num_held_relayed -= is_relayed

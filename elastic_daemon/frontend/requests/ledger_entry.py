@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from elastic_daemon.frontend.requests.origin import Origin
 from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
 
 TOKENS_TO_CLEAR_STRIKE = 16
@@ -78,6 +79,7 @@ class LedgerEntry[R]:
     load: LoadShare
     cache: CachedBlocks
     suspicion: Suspicion = field(default_factory=Suspicion)
+    origin: Origin = Origin.CLIENT
     trust: Trust | None = None  # most requests end before they need one
     strike: Strike | None = None
     output_token_ids: array[int] = field(default_factory=lambda: array("i"))

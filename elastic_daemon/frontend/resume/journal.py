@@ -9,6 +9,7 @@ import asyncio
 import secrets
 import time
 from collections import deque
+from collections.abc import Mapping
 from contextvars import ContextVar
 from typing import Final
 
@@ -16,7 +17,7 @@ import msgspec
 from vllm.logprobs import Logprob
 
 from elastic_daemon.frontend.resume.stable_ids import StableIds
-from elastic_daemon.wire.tunnel import Frame, FrameReader, encode_frame
+from elastic_daemon.wire.tunnel import Frame, FrameReader, Needs, encode_frame
 
 
 class Opening(msgspec.Struct, array_like=True, tag=1):
@@ -32,6 +33,7 @@ class Prompt(msgspec.Struct, array_like=True, tag=2):
     digest: bytes
     cached_tokens: int | None
     cache_creation_tokens: int | None
+    context: int = 0  # the prompt's tokens and the most that may follow
 
 
 class Delta(msgspec.Struct, array_like=True, gc=False):
@@ -66,10 +68,12 @@ class ResumeError(Exception):
 class Journal:
     """The journal of one request on this server. `recorded` are the entries of earlier servers. Raise ResumeError."""
 
-    def __init__(self, weights: str, recorded: bytes = b"") -> None:
+    def __init__(self, weights: str, recorded: bytes = b"", models: Mapping[str, str] | None = None) -> None:
+        self.models = models or {}  # as in `ServerStatus`
         self._unsent: list[bytes] = []
         self.failure: str | None = None  # why the response cannot be resumed
         self.is_interrupted = False  # the daemon has given the request up, through no fault of its own
+        self.needs = Needs()
         self._prompt_count = 0
         try:  # entries are framed like the tunnel's frames, with a kind that has no meaning here
             entries = [_DECODER.decode(entry) for _, entry in FrameReader().feed(recorded)]

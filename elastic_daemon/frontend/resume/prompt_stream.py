@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 from vllm.config import ModelConfig
 from vllm.outputs import CompletionOutput, RequestOutput
 from vllm.renderers.inputs.preprocess import extract_prompt_components
+from vllm.sampling_params import SamplingParams
 from vllm.utils import length_from_prompt_token_ids_or_embeds
 from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.output_processor import RequestState
@@ -22,9 +23,12 @@ from elastic_daemon.frontend.outputs.metering import CONTEXT_POSITIONS
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.frontend.resume.journal import Delta, Journal, Output, Prompt
 from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, with_rank_hint
+from elastic_daemon.wire.tunnel import Needs
 
 REPLAYS_PER_YIELD: Final = 16
 """Replaying this many outputs takes about 1 ms. Live streams then get their turn."""
+DEFAULTED_PARAMS: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
+"""A daemon's generation config decides these, unless the request does."""
 
 
 @dataclass
@@ -42,11 +46,18 @@ class PromptStream:
     """Stands in for one call of `AsyncLLM.generate`."""
 
     def __init__(
-        self, journal: Journal, client: BaseEngineClient, model: ModelConfig, prompt: Mapping[str, Any], choices: int
+        self,
+        journal: Journal,
+        client: BaseEngineClient,
+        model: ModelConfig,
+        prompt: Mapping[str, Any],
+        params: SamplingParams,
+        adapter: str,
     ) -> None:
         self._journal, self._client, self._model, self._prompt = journal, client, model, prompt
         self._index, self._recorded = journal.add_prompt()
-        self._choices = [_Choice() for _ in range(choices)]
+        self._params, self._adapter = params, adapter
+        self._choices = [_Choice() for _ in range(params.n)]
         self._engine_ids: list[str] = []
 
     async def run(self, request_id: str, outputs: AsyncGenerator[RequestOutput]) -> AsyncGenerator[RequestOutput]:
@@ -55,7 +66,11 @@ class PromptStream:
         try:
             digest, header = self._digest_prompt(), journal.prompts.get(index)
             if header is not None and header.digest != digest:
-                self._fail("the request now renders to another prompt")
+                self._fail("the request now has another prompt, adapter or default for sampling")
+            context = self._measure_context()
+            if header is not None and context < header.context:
+                self._fail("this daemon would end the response earlier")
+            journal.needs = Needs(self._adapter, max(context, journal.needs.context))
             for number, output in enumerate(self._recorded, 1):
                 if number % REPLAYS_PER_YIELD == 0:
                     await asyncio.sleep(0)
@@ -74,9 +89,8 @@ class PromptStream:
                 if not journal.try_turn(index):
                     await journal.wait_for_turn(index)
                 if header is None:
-                    journal.record(
-                        header := Prompt(index, digest, live.num_cached_tokens, live.num_cache_creation_tokens)
-                    )
+                    header = Prompt(index, digest, live.num_cached_tokens, live.num_cache_creation_tokens, context)
+                    journal.record(header)
                 live.num_cached_tokens, live.num_cache_creation_tokens = (
                     header.cached_tokens,
                     header.cache_creation_tokens,
@@ -96,7 +110,13 @@ class PromptStream:
         """A template can contain today's date, and a URL can lead to another image."""
         digest = hashlib.sha256(array("q", self._prompt.get("prompt_token_ids") or ()))
         digest.update(repr(sorted((self._prompt.get("mm_hashes") or {}).items())).encode())
+        digest.update(repr((self._adapter, [getattr(self._params, name) for name in DEFAULTED_PARAMS])).encode())
         return digest.digest()[:16]
+
+    def _measure_context(self) -> int:
+        _, token_ids, embeds = extract_prompt_components(self._model, self._prompt)
+        length = length_from_prompt_token_ids_or_embeds(token_ids, embeds)
+        return int(min(length + (self._params.max_tokens or self._model.max_model_len), self._model.max_model_len))
 
     def _describe(self, output: RequestOutput) -> Output:
         deltas = [

@@ -24,7 +24,9 @@ class ResumableAsyncLLM(RegeneratingAsyncLLM):
         if (journal := CURRENT_JOURNAL.get()) is None or sampling_params.output_kind != RequestOutputKind.DELTA:
             return outputs
         client = cast(BaseEngineClient, self.engine_core)
-        return PromptStream(journal, client, self.model_config, prompt, sampling_params.n).run(request_id, outputs)
+        adapter = journal.models.get(lora.lora_name, "") if (lora := kwargs.get("lora_request")) else ""
+        stream = PromptStream(journal, client, self.model_config, prompt, sampling_params, adapter)
+        return stream.run(request_id, outputs)
 
     async def add_request(self, *args: Any, **kwargs: Any) -> Any:
         """The engine's ids stay random, or a late abort of the previous attempt could hit this one."""

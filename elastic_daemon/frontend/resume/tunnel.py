@@ -13,14 +13,22 @@ import msgspec
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from vllm import envs
 
+from elastic_daemon.api.access_log import get_request_id
+from elastic_daemon.api.edge import EDGE_OPTIONS
 from elastic_daemon.api.error_responses import error_response
+from elastic_daemon.api.route_policy import get_route_policy
 from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.middleware.admission_gate import IS_RESUMED
+from elastic_daemon.frontend.requests.origin import CURRENT_ORIGIN, Origin
 from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL, Journal, ResumeError
+from elastic_daemon.frontend.resume.outbox import Outbox
 from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS
+from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire import tunnel as wire
-from elastic_daemon.wire.tunnel import Frame, ResponseHead, ServerState, ServerStatus, encode_frame
+from elastic_daemon.wire.tunnel import Frame, Needs, Progress, ResponseHead, ServerState, ServerStatus, encode_frame
 
 FROM_NODE: Final = "elastic_from_node"
 """A key in the ASGI state of connections that have presented the nodes' certificate, and so need no gateway key."""
@@ -28,6 +36,27 @@ FROM_NODE: Final = "elastic_from_node"
 _KEY_HEADER: Final = wire.KEY_HEADER.encode()
 _JOURNAL_BYTES_HEADER: Final = wire.JOURNAL_BYTES_HEADER.encode()
 _HEADER_PREFIX: Final = wire.HEADER_PREFIX.encode()
+_WEIGHTS: Final = wire.WEIGHTS_HEADER.encode()
+_HEADERS: Final = (
+    (b"content-type", wire.CONTENT_TYPE.encode()),
+    (b"cache-control", b"no-store, no-transform"),  # for a proxy on the way
+    (b"x-accel-buffering", b"no"),
+)
+
+
+def describe_capabilities(deployment: Deployment) -> ServerStatus:
+    """Return the parts of the status that never change."""
+    args = deployment.args
+    models = dict.fromkeys(args.served_model_name or [args.model], "")
+    return ServerStatus(
+        ServerState.UNAVAILABLE,
+        "",
+        has_room=False,
+        models=models | {adapter.name: adapter.digest for adapter in deployment.adapters},
+        max_model_len=deployment.config.model_config.max_model_len,
+        stores_responses=envs.VLLM_ENABLE_RESPONSES_API_STORE,
+        edge={name: getattr(args, name) for name in EDGE_OPTIONS},
+    )
 
 
 class TunnelMiddleware:
@@ -37,20 +66,24 @@ class TunnelMiddleware:
         self,
         app: ASGIApp,
         key: str | None,
-        get_weights: Callable[[], str],
+        client: BaseEngineClient,
         get_state: Callable[[], ServerState],
-        has_room: Callable[[], bool],
+        get_status: Callable[[ServerState], ServerStatus],
     ) -> None:
-        self._app, self._key, self._get_weights = app, None if key is None else key.encode(), get_weights
-        self._get_state, self._has_room = get_state, has_room
+        self._app, self._key, self._client = app, None if key is None else key.encode(), client
+        self._get_state, self._get_status = get_state, get_status
+        status = get_status(ServerState.UNAVAILABLE)
+        self._models, self._root_path = status.models, status.edge["root_path"]
         self._tunnels: set[_Tunnel] = set()
         self._tasks = BackgroundTasks(lambda _: None)
+        self._burst: list[Outbox] = []
         self._is_ticking = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         CURRENT_JOURNAL.set(None)  # a request can inherit the context of the previous one on its connection
         CURRENT_IDS.set(None)
         IS_RESUMED.set(False)
+        CURRENT_ORIGIN.set(Origin.CLIENT)
         headers = dict(scope["headers"]) if scope["type"] == "http" else {}
         from_node = FROM_NODE in scope.get("state", ())
         if (key := headers.get(_KEY_HEADER)) is None or (self._key is None and not from_node):
@@ -58,12 +91,15 @@ class TunnelMiddleware:
         get_state = self._get_state_for_node if from_node else self._get_state
         if not from_node and not hmac.compare_digest(key, self._key or b""):
             response: Response = error_response(403, "ForbiddenError", "this daemon has another gateway key")
-        elif scope["method"] == "GET" and scope["path"] == wire.STATUS_PATH:
-            status = ServerStatus(get_state(), self._get_weights(), self._has_room())
-            response = Response(msgspec.json.encode(status), media_type=wire.CONTENT_TYPE)
+        elif wire.is_status_poll(scope):
+            response = Response(msgspec.json.encode(self._get_status(get_state())), media_type=wire.CONTENT_TYPE)
         else:
-            journal_bytes = int(headers.get(_JOURNAL_BYTES_HEADER, 0))
-            return await self._serve(scope, receive, send, _Tunnel(send, get_state), journal_bytes)
+            CURRENT_ORIGIN.set(Origin.NODE if from_node else Origin.GATEWAY)
+            needs_rank = get_route_policy(scope["method"], scope["path"], self._root_path).needs_rank
+            tunnel = _Tunnel(
+                scope, Outbox(send, self._burst), self._client, get_state if needs_rank else lambda: ServerState.READY
+            )
+            return await self._serve(scope, receive, send, tunnel, int(headers.get(_JOURNAL_BYTES_HEADER, 0)))
         await response(scope, receive, send)
 
     def _get_state_for_node(self) -> ServerState:
@@ -72,9 +108,8 @@ class TunnelMiddleware:
 
     async def _serve(self, scope: Scope, receive: Receive, send: Send, tunnel: _Tunnel, journal_bytes: int) -> None:
         # This tells the gateway that the request has arrived, and so may be to blame if this server dies.
-        weights = self._get_weights()
-        headers = [(b"content-type", wire.CONTENT_TYPE.encode()), (wire.WEIGHTS_HEADER.encode(), weights.encode())]
-        await send({"type": "http.response.start", "status": 200, "headers": headers})
+        weights = self._client.membership.weights
+        await send({"type": "http.response.start", "status": 200, "headers": [*_HEADERS, (_WEIGHTS, weights.encode())]})
         if (state := tunnel.get_state()) is not ServerState.READY:
             return await tunnel.end(Frame.RETRY, f"it is {state.label}")
         self._tunnels.add(tunnel)
@@ -83,7 +118,7 @@ class TunnelMiddleware:
             self._tasks.spawn(self._send_states())
         try:
             recorded, receive = await _read_journal(receive, journal_bytes)
-            tunnel.journal = journal = Journal(weights, recorded)
+            tunnel.journal = journal = Journal(weights, recorded, self._models)
             CURRENT_JOURNAL.set(journal)
             CURRENT_IDS.set(journal.ids)
             IS_RESUMED.set(bool(recorded))
@@ -97,14 +132,16 @@ class TunnelMiddleware:
             tunnel.is_ended = True
 
     async def _send_states(self) -> None:
-        """Show idle tunnels that this server lives, and all tunnels that it is stopping."""
+        """Show idle tunnels that this server lives, and all tunnels that it is stopping or distrusts them."""
         while self._tunnels:
             await asyncio.sleep(wire.STATE_INTERVAL_S / 2)
+            stalled_s = self._client.stalled_s
             for tunnel in self._tunnels:
-                state = tunnel.get_state()
-                if (tunnel.is_idle or state is not ServerState.READY) and not tunnel.is_sending_state:
-                    tunnel.is_sending_state = True
-                    self._tasks.spawn(tunnel.send_state(state))  # it blocks while that client does not read
+                progress = Progress(tunnel.get_state(), stalled_s, tunnel.is_distrusted)
+                is_news = progress.state is not ServerState.READY or progress.is_distrusted != tunnel.was_distrusted
+                if (tunnel.is_idle or is_news) and not tunnel.is_sending_state:
+                    tunnel.is_sending_state, tunnel.was_distrusted = True, progress.is_distrusted
+                    self._tasks.spawn(tunnel.send_progress(progress))  # it blocks while that client does not read
                 tunnel.is_idle = True
         self._is_ticking = False
 
@@ -112,11 +149,20 @@ class TunnelMiddleware:
 class _Tunnel:
     """An ASGI `send` that turns a response into frames."""
 
-    def __init__(self, send: Send, get_state: Callable[[], ServerState]) -> None:
-        self._send, self.get_state = send, get_state
+    def __init__(
+        self, scope: Scope, outbox: Outbox, client: BaseEngineClient, get_state: Callable[[], ServerState]
+    ) -> None:
+        self._scope, self._outbox, self._client, self.get_state = scope, outbox, client, get_state
         self._head = b""  # it goes out with the next frame
+        self._needs: Needs | None = None
+        self._generation = client.membership.cache_generation
         self.journal: Journal | None = None
-        self.is_idle = self.is_sending_state = self.is_ended = False
+        self.is_idle = self.is_sending_state = self.is_ended = self.was_distrusted = False
+
+    @property
+    def is_distrusted(self) -> bool:
+        """After corruption, a stream gets its next token only once the earlier ones are confirmed."""
+        return self._generation != self._client.membership.cache_generation
 
     def __call__(self, message: Message) -> Awaitable[None]:
         # Not a coroutine, because this runs for every token of a stream.
@@ -127,37 +173,45 @@ class _Tunnel:
         if journal.failure is not None:
             return self.end(Frame.FAILED, journal.failure)
         is_refused = journal.is_interrupted or message.get("status") == HTTPStatus.SERVICE_UNAVAILABLE
-        # A ready server refuses a request for its own sake: its queue is full, or the request has crashed ranks.
+        # A ready server refuses a request because its queue is full, which the gateway must see.
         if is_refused and (state := self.get_state()) is not ServerState.READY:
             return self.end(Frame.RETRY, f"it is {state.label}")
         if message["type"] == "http.response.start":
             headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message["headers"]]
-            self._head = encode_frame(Frame.HEAD, msgspec.msgpack.encode(ResponseHead(message["status"], headers)))
-            return _do_nothing()
+            head = ResponseHead(message["status"], headers, get_request_id(self._scope) or "")
+            self._head = encode_frame(Frame.HEAD, msgspec.msgpack.encode(head))
+            if any(name == "content-length" for name, _ in headers):
+                return _do_nothing()
+            frames, self._head = self._head, b""  # a stream's first token may take long
+            return self._outbox.send(frames, more=True)
         body, more = message.get("body", b""), message.get("more_body", False)
         frames = encode_frame(Frame.COMMENT if body == wire.KEEP_ALIVE_COMMENT else Frame.DATA, body)
+        is_first = self._needs is None
         if entries := journal.take_unsent():
             frames = encode_frame(Frame.JOURNAL, entries) + frames
+            if (membership := self._client.membership).serving:
+                self._generation = membership.cache_generation
+            if journal.needs is not self._needs:
+                self._needs = journal.needs
+                frames = encode_frame(Frame.NEEDS, msgspec.msgpack.encode(self._needs)) + frames
         if self._head:
             frames, self._head = self._head + frames, b""
         self.is_idle, self.is_ended = False, not more
-        return self._send(_body(frames if more else frames + encode_frame(Frame.END), more))
+        if more and not is_first and self._outbox.try_defer(frames):
+            return _do_nothing()
+        return self._outbox.send(frames if more else frames + encode_frame(Frame.END), more)
 
     async def end(self, kind: Frame, reason: str) -> None:
         if not self.is_ended:
             self.is_ended = True
-            await self._send(_body(encode_frame(kind, reason.encode()), more=False))
+            await self._outbox.send(encode_frame(kind, reason.encode()), more=False)
 
-    async def send_state(self, state: ServerState) -> None:
+    async def send_progress(self, progress: Progress) -> None:
         with contextlib.suppress(RuntimeError):  # the response ended while this waited for the socket
             if not self.is_ended:
-                frames, self._head = self._head + encode_frame(Frame.STATE, bytes((state,))), b""
-                await self._send(_body(frames, more=True))
+                frames, self._head = self._head + encode_frame(Frame.STATE, progress.encode()), b""
+                await self._outbox.send(frames, more=True)
         self.is_sending_state = False
-
-
-def _body(frames: bytes, more: bool) -> Message:
-    return {"type": "http.response.body", "body": frames, "more_body": more}
 
 
 async def _do_nothing() -> None:
@@ -185,10 +239,12 @@ async def _read_journal(receive: Receive, size: int) -> tuple[bytes, Receive]:
 
 
 def _hide_tunnel(scope: Scope, journal_bytes: int) -> Scope:
-    """Return the scope of the request as the client has sent it."""
+    """Return the scope of the request as the client has sent it. Without a port, it is never a local caller's."""
     headers = [
         (name, str(int(value) - journal_bytes).encode() if name == b"content-length" else value)
         for name, value in scope["headers"]
         if not name.startswith(_HEADER_PREFIX)
     ]
-    return {**scope, "headers": headers}
+    forwarded = [index for index, (name, _) in enumerate(headers) if name == wire.FORWARDED_FOR]
+    address = headers.pop(forwarded[-1])[1].partition(b",")[0].decode("latin-1") if forwarded else "unknown"
+    return {**scope, "headers": headers, "client": (address, 0)}

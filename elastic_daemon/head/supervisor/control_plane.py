@@ -63,6 +63,7 @@ class SupervisorControlPlane:
             model=settings.model or "tiny-moe" if node.model is None else node.model.model,
             target=settings.data_parallel_size,
             in_flight=links.frontend.in_flight,
+            relayed=links.frontend.in_flight - links.frontend.direct,
             in_flight_by_rank=links.frontend.in_flight_by_rank,
             pids=links.roster.pids,
             hosts=links.roster.worker_ranks,

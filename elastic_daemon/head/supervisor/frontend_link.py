@@ -12,6 +12,7 @@ import structlog
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.membership import Status
 from elastic_daemon.head.supervisor import affected_responses
 from elastic_daemon.node.processes.event_loop_liveness import HangDetector
 from elastic_daemon.node.processes.exit_status import may_be_caused_by_request
@@ -63,6 +64,7 @@ class FrontendLink:
         self.published: p.MembershipSnapshot | None = None
         self.recoveries = recoveries
         self.in_flight = 0
+        self.direct = 0  # the part of them that no gateway would save
         self.resuming = 0  # moved requests that have yet to produce a token
         self.in_flight_by_rank: dict[int, int] = {}
         self.refusal_reason: str | None = None  # why a new request would be refused, as last reported
@@ -121,11 +123,11 @@ class FrontendLink:
             callback()
 
     def on_exit(self) -> None:
-        """Count the requests that the front end last reported in flight as lost."""
+        """Count the requests that the front end last reported in flight as lost, unless a gateway has them."""
         self._peer = None
         self._affected.give_up()
-        self.record_lost(self.in_flight, "the front end exited")
-        self.in_flight, self.in_flight_by_rank, self.resuming = 0, {}, 0
+        self.record_lost(self.direct, "the front end exited")
+        self.in_flight, self.direct, self.in_flight_by_rank, self.resuming = 0, 0, {}, 0
         self._metrics.kv_pool_protected.set(math.nan)
         self.refusal_reason = None
         self._unacked_settings = 0
@@ -199,7 +201,7 @@ class FrontendLink:
 
     def _record_stats(self, stats: FrontendStats) -> None:
         self.in_flight, self.in_flight_by_rank = stats.in_flight, stats.in_flight_by_rank
-        self.resuming = stats.resuming
+        self.resuming, self.direct = stats.resuming, stats.in_flight - stats.relayed
         if self._refused_total is not None:  # the first report may include refusals that a previous supervisor counted
             self._metrics.refused.inc(stats.refused - self._refused_total)
         self._refused_total = stats.refused
@@ -249,6 +251,7 @@ class FrontendLink:
                 cache_generation=snapshot.cache_generation,
                 distrusted_since=snapshot.distrusted_since,
                 weights=self.weights_id,
+                is_unavailable=snapshot.status is Status.UNAVAILABLE,
             )
         )
 

@@ -115,7 +115,7 @@ class HistoryWriter:
             return
         async with self._lock:
             view, event_id = plane.health(), plane.events.newest_id
-            run = Run(not self._is_stopped, view.in_flight, values)
+            run = Run(not self._is_stopped, view.in_flight - view.relayed, values)
             files: dict[str, Mapping[str, Any]] = {}
             if event_id != self._saved_event_id:
                 files = {

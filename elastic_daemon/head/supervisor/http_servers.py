@@ -14,10 +14,10 @@ from starlette.types import ASGIApp
 from elastic_daemon.api.auth import AuthMiddleware, make_auth_rules
 from elastic_daemon.api.close_connections import CloseConnections
 from elastic_daemon.api.edge import add_edge_middleware, parse_edge_flags
-from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
+from elastic_daemon.api.limits import SizeLimitMiddleware, get_keep_alive_s
 from elastic_daemon.api.listeners import Listener, bind_private_listener, suppress_accept_tracebacks
 from elastic_daemon.api.paths import PathAliasMiddleware
-from elastic_daemon.api.server import EmbeddedServer
+from elastic_daemon.api.server import EmbeddedServer, make_server_config
 from elastic_daemon.api.ssl_refresh import reload_certificate
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.settings.schema import Settings
@@ -102,18 +102,8 @@ class HttpServers:
     def _start_server(
         self, app: ASGIApp, listeners: list[socket.socket], keep_alive_s: int, tls: TlsConfig | None = None
     ) -> uvicorn.Server:
-        config = uvicorn.Config(
-            app,
-            lifespan="off",
-            log_level="warning",
-            access_log=False,
-            workers=1,  # ignore $WEB_CONCURRENCY
-            timeout_graceful_shutdown=GRACEFUL_SHUTDOWN_S,
-            timeout_keep_alive=keep_alive_s,
-            http=BoundedHttpProtocol,
-            ws="none",
-            proxy_headers=False,  # admin routes depend on the real peer
-            **(tls.uvicorn_options if tls is not None else {}),
+        config = make_server_config(
+            app, tls, keep_alive_s, lifespan="off", timeout_graceful_shutdown=GRACEFUL_SHUTDOWN_S
         )
         server = EmbeddedServer(config)
         suppress_accept_tracebacks(asyncio.get_running_loop())

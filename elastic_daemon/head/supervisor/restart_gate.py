@@ -15,6 +15,7 @@ from elastic_daemon.api.error_responses import RejectedError, unavailable
 from elastic_daemon.api.paths import is_control_path
 from elastic_daemon.head.supervisor.relay import relay_request
 from elastic_daemon.settings.schema import Settings
+from elastic_daemon.wire.tunnel import is_status_poll
 
 CONNECT_RETRY_S = 0.05
 FDS_PER_REQUEST = 4
@@ -61,6 +62,8 @@ class RestartGate:
         """`app` serves the control routes, and refuses other requests."""
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+            if is_status_poll(scope):  # an answer without a status would mean that the daemon has no gateway key
+                return await unavailable("not serving: there is no front end")(scope, receive, send)
             if scope["type"] != "http" or is_control_path(scope["path"]) or self._state is GateState.REFUSE:
                 return await app(scope, receive, send)
             try:

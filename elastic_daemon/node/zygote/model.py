@@ -51,11 +51,11 @@ class ConfiguredModel:
         return digest_identities(self.checkpoint.files) if self.checkpoint else f"{model.model} {model.revision}"
 
     def compute_config_digest(self) -> str:
-        """Return a digest of what determines the answers besides the tensors. It depends on no path and no commit."""
-        model, adapters = self.deployment.config.model_config, self.deployment.adapters
+        """Return a digest of what determines the answers besides tensors and adapters, without a path or commit."""
+        model = self.deployment.config.model_config
         directory = self.checkpoint.directory if self.checkpoint else self.snapshots.get_directory(model)
         files = digest_identities(identify_files(directory, METADATA_FILES)) if directory else self.digest
-        identity = files, str(model.dtype), model.quantization, sorted((one.name, one.digest) for one in adapters)
+        identity = files, str(model.dtype), model.quantization
         return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
 
     def require_tokenizer_files(self) -> None:

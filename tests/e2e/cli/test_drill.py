@@ -29,7 +29,7 @@ def test_drill_starts_its_own_daemon_and_cleans_up(tmp_path: Path) -> None:
     assert not state_dir.exists(), "a drill must not touch the state of the node's real daemon"
 
 
-@pytest.mark.parametrize("damage", ["nan", pytest.param("finite", marks=pytest.mark.ci)])
+@pytest.mark.parametrize("damage", ["nan", "finite"])
 def test_corruption_drill_turns_the_checks_on_and_reports_the_damage(tmp_path: Path, damage: str) -> None:
     environment = {**os.environ, "RUNTIME_DIRECTORY": str(tmp_path / "run"), "ELASTIC_INTEGRITY_CHECKS": "off"}
     command = [sys.executable, "-m", "elastic_daemon.cli", "drill", "--fault", "corrupt", "--damage", damage]

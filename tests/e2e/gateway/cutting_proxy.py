@@ -10,6 +10,8 @@ from elastic_daemon.gateway.headers import PER_CONNECTION
 from elastic_daemon.wire import tunnel
 from elastic_daemon.wire.tunnel import Frame, FrameReader, encode_frame
 
+DROPPED = {*PER_CONNECTION, b"content-length"}
+
 
 class CuttingProxy:
     """Attempt `i` of a request is cut after `cuts[i]` frames of new data. `edit` changes the body of a resumed one."""
@@ -38,7 +40,7 @@ class CuttingProxy:
         if journal:
             self.resumed.add(body)
             journal, body = self._edit(journal, body)
-        headers = {k: v for k, v in request.headers.items() if k.lower() not in {*PER_CONNECTION, "content-length"}}
+        headers = {k: v for k, v in request.headers.items() if k.lower().encode() not in DROPPED}
         headers[tunnel.JOURNAL_BYTES_HEADER] = str(len(journal))
         url = self._backend + request.path_qs
         async with self._session.request(request.method, url, headers=headers, data=journal + body) as answer:

@@ -51,6 +51,8 @@ def test_the_front_end_of_the_only_daemon_is_killed(daemon, expected, tmp_path):
     pids = daemon.reset().find_processes("front end")
     with Gateway(tmp_path, daemon.url, "--workers", "2") as gateway:
         assert_nothing_is_lost(gateway.wait_until_ready(), expected, lambda: signal_all(pids, signal.SIGKILL), "broken")
+        assert "--gateway-key" not in gateway.log
+    assert not daemon.events("requests_lost")
 
 
 def test_long_contexts_return_to_the_ranks_that_have_their_blocks(daemon, tmp_path):
@@ -87,6 +89,25 @@ def test_an_api_server_is_killed(expected, tmp_path, socket_dir):
         pids = other.find_processes("API server 0") + other.find_processes("API server 1")
         assert len(pids) == 2
         assert_nothing_is_lost(gateway.wait_until_ready(), expected, lambda: signal_all(pids, signal.SIGKILL), "broken")
+        assert not other.events("requests_lost")
+
+
+@pytest.mark.parametrize(
+    ("fault", "api_servers"), [pytest.param("ranks", "2", marks=pytest.mark.ci), ("ranks", "1"), ("front end", "2")]
+)
+def test_streams_leave_a_daemon_that_answers_but_does_not_work(
+    daemon, expected, tmp_path, socket_dir, fault, api_servers
+):
+    """Its ranks stay dead, or its front end is frozen. It would hold the requests for longer than the test may take."""
+    flags = "--api-server-count", api_servers, "--hold-timeout", "3600"
+    with start_daemon(socket_dir, "b", *flags) as other, Gateway(tmp_path, daemon.reset().url, other.url) as gateway:
+        pids = [other.pid(0), other.pid(1)] if fault == "ranks" else other.find_processes(fault)
+        cause = partial(signal_all, pids, signal.SIGKILL if fault == "ranks" else signal.SIGSTOP)
+        try:
+            assert_nothing_is_lost(gateway.wait_until_ready(2), expected, cause, "stalled")
+        finally:
+            signal_all(pids, signal.SIGCONT)
+        assert not other.events("requests_lost")
 
 
 @pytest.mark.parametrize(

@@ -93,7 +93,7 @@ async def test_a_replay_that_differs_ends_with_an_error(daemon, tmp_path, edit):
 async def test_a_request_that_always_breaks_its_server_is_given_up(daemon, tmp_path):
     async with gateway_through(CuttingProxy(daemon.url, (0,) * 20), tmp_path) as gateway:
         [error] = (await send_all(gateway.url, [GREEDY])).values()
-        assert isinstance(error, openai.UnprocessableEntityError)
+        assert isinstance(error, openai.APIError) and error.body["code"] == 422
         assert gateway.count("requests_moved_total") == 3
 
 

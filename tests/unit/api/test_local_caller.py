@@ -4,7 +4,6 @@ import contextlib
 import os
 import socket
 import ssl
-import subprocess
 
 import httpx
 import pytest
@@ -17,21 +16,11 @@ from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.head.supervisor.http_servers import HttpServers
 from elastic_daemon.settings.schema import Settings
 from tests.support.certificates import write_ca_signed
-from tests.support.tools import require
+from tests.support.nginx import nginx
 from tests.unit.api.http_server import serving
 
 SCALE = "/scale_elastic_ep"
 KEY = {"Authorization": "Bearer key"}
-
-NGINX_CONFIG = """
-daemon off; user root root; pid nginx.pid; error_log stderr;
-events {{}}
-http {{
-  access_log off;
-  client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
-  server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {upstream}; {directives} }} }}
-}}
-"""
 
 
 async def echo_client(scope, receive, send):
@@ -50,23 +39,6 @@ async def daemon(host="127.0.0.1", **settings):
         finally:
             servers.close()
             await tasks.drain(30)
-
-
-@contextlib.contextmanager
-def nginx(directory, port, directives):
-    """Yield the URL of an nginx whose workers run as this user. It inherits a socket that is already listening."""
-    require("nginx")
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        own_port, fd = listener.getsockname()[1], listener.fileno()
-        listener.setblocking(False)
-        config = NGINX_CONFIG.format(port=own_port, upstream=f"http://127.0.0.1:{port}", directives=directives)
-        (directory / "nginx.conf").write_text(config)
-        command = ["nginx", "-p", str(directory), "-c", "nginx.conf", "-e", "stderr"]
-        with subprocess.Popen(command, pass_fds=[fd], env={**os.environ, "NGINX": f"{fd};"}) as process:
-            try:
-                yield f"http://127.0.0.1:{own_port}"
-            finally:
-                process.terminate()
 
 
 async def post(url, headers=None, verify=False):

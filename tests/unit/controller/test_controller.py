@@ -1,6 +1,7 @@
 """The controller's startup, front end lifecycle, shutdown and status. Rank losses are in test_recovery.py."""
 
 from dataclasses import replace
+from unittest.mock import ANY
 
 import pytest
 
@@ -49,7 +50,9 @@ def test_ok_needs_both_the_ranks_and_the_front_end(frontend_first: bool) -> None
     if not frontend_first:
         assert shell.controller.status is Status.STARTING
         shell.send(p.FrontendReady())
-    assert published(shell.actions) == p.MembershipSnapshot(1, Status.OK, "", ((0, 1), (1, 2), (2, 3), (3, 4)), ())
+    assert published(shell.actions) == p.MembershipSnapshot(
+        1, Status.OK, "", ((0, 1), (1, 2), (2, 3), (3, 4)), (), weights=ANY
+    )
     shell.synced()
     [done] = of(p.RecoveryDone, shell.actions)
     assert done.report.kind is p.RecoveryKind.START

@@ -1,6 +1,7 @@
 """Supervisor failover: a new controller takes over the running ranks and front end from a snapshot."""
 
 from dataclasses import replace
+from unittest.mock import ANY
 
 import pytest
 
@@ -27,7 +28,7 @@ def test_live_ranks_regroup_in_a_new_epoch() -> None:
     actions = fail_over(shell)
     members = ((0, 1), (1, 2), (2, 3), (3, 4))
     cause = published(actions).reason
-    assert published(actions) == p.MembershipSnapshot(2, Status.RECOVERING, cause, members, ())
+    assert published(actions) == p.MembershipSnapshot(2, Status.RECOVERING, cause, members, (), weights=ANY)
     assert of(p.Fence, actions) == [p.Fence(rank, 2) for rank in range(4)]
     assert not of(p.StartRank, actions) and not of(p.KillRank, actions) and not of(p.StartFrontend, actions)
     assert not shell.ready(0, 1, 2, 3), "a repeated RankReady is ignored"

@@ -1,6 +1,7 @@
 """Recovery from lost ranks, failed collectives and failed regroups, and what happens if too few ranks remain."""
 
 from dataclasses import replace
+from unittest.mock import ANY
 
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ def test_loss_fences_regroups_and_resumes_the_survivors() -> None:
     shell = Shell().serve()
     actions = shell.exited(1)
     assert published(actions) == p.MembershipSnapshot(
-        2, Status.RECOVERING, "rank 1: signal 9", ((0, 1), (2, 3), (3, 4)), excluded=((1, 2),)
+        2, Status.RECOVERING, "rank 1: signal 9", ((0, 1), (2, 3), (3, 4)), excluded=((1, 2),), weights=ANY
     )
     assert of(p.Fence, actions) == [p.Fence(rank, 2) for rank in (0, 2, 3)]
 

@@ -39,7 +39,8 @@ class Attempt:
 
 
 class ScriptedDaemon:
-    def __init__(self, weights="w", tls=None):
+    def __init__(self, weights="w", tls=None, **status):
+        self.status = {"has_room": True} | status
         self.state, self._weights, self._tls = ServerState.READY, weights, tls
         self.attempts = asyncio.Queue()
 
@@ -61,8 +62,10 @@ class ScriptedDaemon:
         if request.headers.get(tunnel.KEY_HEADER) != KEY:
             return web.Response(status=403)
         if request.path == tunnel.STATUS_PATH:
-            status = msgspec.json.encode(ServerStatus(self.state, self._weights, True))
+            status = msgspec.json.encode(ServerStatus(self.state, self._weights, **self.status))
             return web.Response(body=status, content_type=tunnel.CONTENT_TYPE)
+        if request.path == "/version":
+            return web.Response(status=401 if request.headers.get("Authorization") == "Bearer wrong" else 200)
         data, size = await request.content.read(), int(request.headers.get(tunnel.JOURNAL_BYTES_HEADER, 0))
         response = web.StreamResponse(
             headers={"Content-Type": tunnel.CONTENT_TYPE, tunnel.WEIGHTS_HEADER: self._weights}

@@ -2,22 +2,29 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 import ssl
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 
 from bench.lib.process_stats import children, process_titles
-from elastic_daemon.wire.tunnel import Frame, ServerState
+from elastic_daemon.wire.tunnel import Frame, Progress, ServerState
 from tests.support.certificates import write_self_signed
 from tests.support.gateway import Gateway
 from tests.unit.cli.command_line import run
 from tests.unit.gateway.scripted_daemon import ScriptedDaemon
 
 pytestmark = pytest.mark.long
+
+
+def is_error(line):
+    return "error" in json.loads(line.removeprefix("data: "))
+
 
 PATIENT = "--silence-timeout", "60"
 
@@ -98,6 +105,64 @@ async def test_a_stopping_daemon_hands_over_only_to_the_same_weights(tmp_path, w
         assert await count(gateway, "requests_moved_total", reason="stopping") == moves
 
 
+async def test_a_stream_stays_on_a_stopping_daemon_if_the_replay_differs(tmp_path):
+    old, new = ScriptedDaemon(), ScriptedDaemon()
+    new.state = ServerState.UNAVAILABLE
+    async with serving(tmp_path, [old, new]) as (gateway, client):
+        attempt, lines = await open_stream(client, old)
+        new.state = ServerState.READY
+        await asyncio.to_thread(gateway.wait_until_ready, 2)
+        old.state = ServerState.STOPPING
+        await attempt.send(Frame.STATE, Progress(old.state).encode())
+        other = await new.attempts.get()
+        await attempt.emit("meanwhile")
+        other.journal = b"data: 2\n\n"
+        await other.begin()
+        assert await anext(lines) == "data: meanwhile"
+        await finish(attempt, lines)
+        assert await count(gateway, "requests_moved_total") == await count(gateway, "requests_lost_total") == 0
+
+
+async def test_a_new_stream_that_waits_gets_comments(tmp_path):
+    (daemon := ScriptedDaemon()).state = ServerState.UNAVAILABLE
+    async with serving(tmp_path, [daemon]) as (_, client):
+        async with client.stream("POST", "/v1/completions", json={"stream": True}) as response:
+            lines = (line async for line in response.aiter_lines() if line)
+            assert (await anext(lines)).startswith(":")
+            daemon.state = ServerState.READY
+            await finish(await daemon.accept(), (line async for line in lines if line[0] != ":"))
+
+
+async def test_a_client_that_does_not_read_pauses_its_daemon_and_misses_nothing(tmp_path):
+    async with serving(tmp_path, [daemon := ScriptedDaemon()]) as (_, client):
+        attempt, lines = await open_stream(client, daemon)
+        event, sent = b"data: %b\n\n" % (b"x" * 100_000), 0
+        with pytest.raises(TimeoutError):
+            while (sent := sent + 1) < 5000:
+                await asyncio.wait_for(attempt.send(Frame.DATA, event), 1)
+        assert all([await anext(lines) == event.decode().strip() for _ in range(sent)])
+        await finish(attempt, lines)
+
+
+async def test_a_reload_adds_drains_and_removes_daemons(tmp_path):
+    file = tmp_path / "upstreams"
+    async with ScriptedDaemon() as old, ScriptedDaemon("other") as new:
+        file.write_text(f"{old.url}\n")
+        with Gateway(tmp_path, "--upstreams", str(file), *PATIENT, "--workers", "2") as gateway:
+            async with httpx.AsyncClient(base_url=gateway.url, timeout=60) as client:
+                running = await open_stream(client, old)
+                file.write_text(f"{old.url} weight=0\n{new.url}\n")
+                assert (await client.post("/reload", json={})).json()["applied"] == ["upstreams"]
+                await finish(*await open_stream(client, new))
+                file.write_text(f"{new.url} wait=1\n")
+                assert (await client.post("/reload", json={})).status_code == 400
+                assert (await client.post("/reload", json={}, headers={"Via": "a proxy"})).status_code == 403
+                file.write_text(new.url)
+                gateway.process.send_signal(signal.SIGHUP)
+                await asyncio.to_thread(gateway.wait_for, lambda: gateway.count("upstream_ready") == 1)
+                await finish(*running)
+
+
 async def test_a_stream_never_continues_on_other_weights(tmp_path):
     old, new = ScriptedDaemon(), ScriptedDaemon("other")
     new.state = ServerState.UNAVAILABLE
@@ -105,22 +170,48 @@ async def test_a_stream_never_continues_on_other_weights(tmp_path):
         attempt, lines = await open_stream(client, old)
         old.state, new.state = new.state, old.state
         attempt.die()
-        assert await anext(lines) == "event: error"
+        assert is_error(await anext(lines))
         assert new.attempts.empty() and await count(gateway, "requests_lost_total", reason="no_upstream") == 1
 
 
-async def test_memory_is_bounded(tmp_path):
-    limits = "--max-body-size", "100000", "--max-memory", "200000"
-    async with serving(tmp_path, [daemon := ScriptedDaemon()], *limits) as (gateway, client):
-        assert (await client.post("/v1/completions", content=b"x" * 100_001)).status_code == 413
-        large, large_lines = await open_stream(client, daemon, "x" * 200_000, content=b"x" * 100_000)
-        assert (await client.post("/v1/completions", content=b"x" * 100_000)).status_code == 503
+async def test_large_requests_lose_their_protection_before_any_is_refused(tmp_path):
+    limit, body = 256 << 20, b"x" * (12 << 20)
+    flags = "--max-body-size", str(16 << 20), "--max-memory", str(limit)
+    async with serving(tmp_path, [daemon := ScriptedDaemon()], *flags) as (gateway, client):
+        assert (await client.post("/v1/completions", content=body * 2)).status_code == 413
         small, small_lines = await open_stream(client, daemon)
-        large.die()
+        large = []
+        for _ in range(30):
+            large.append(await open_stream(client, daemon, content=body))
+            large[-1][0].body = None
+        [worker] = find_workers(gateway)
+        assert psutil.Process(worker).memory_info().rss < limit
+        assert await count(gateway, "requests_unprotected_total") > 20
+        await finish(*large[1])
+        large[0][0].die()
         small.die()
-        assert await anext(large_lines) == "event: error"
+        assert is_error(await anext(large[0][1]))
         await finish(await daemon.accept(), small_lines)
         assert await count(gateway, "requests_lost_total", reason="memory") == 1
+
+
+@pytest.mark.parametrize("key", ["wrong", "right"])
+async def test_stalled_uploads_lock_nobody_out(tmp_path, key):
+    size = 4 << 20
+    flags = "--max-body-size", str(size), "--max-memory", str(8 * size)
+    async with serving(tmp_path, [daemon := ScriptedDaemon()], *flags) as (gateway, client):
+        head = f"POST /v1/completions HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {key}\r\nContent-Length: {size}"
+        writers = [(await asyncio.open_connection("127.0.0.1", client.base_url.port))[1] for _ in range(4)]
+        for writer in writers:
+            writer.write(f"{head}\r\n\r\n".encode() + b"x" * (size - 1))
+        if key == "wrong":
+            await asyncio.gather(*(writer.drain() for writer in writers))
+            assert await count(gateway, "memory_bytes") == 0
+        else:
+            await asyncio.to_thread(gateway.wait_for, lambda: gateway.count("memory_bytes") >= size - 1)
+        await finish(*await open_stream(client, daemon, content=b"x" * (1 << 20)))
+        for writer in writers:
+            writer.transport.abort()
 
 
 @pytest.mark.parametrize("finishes", [True, False])
@@ -135,7 +226,7 @@ async def test_sigterm_drains(tmp_path, finishes):
         if finishes:
             await finish(attempt, lines)
         else:
-            assert await anext(lines) == "event: error"
+            assert is_error(await anext(lines))
         assert await asyncio.to_thread(gateway.process.wait, 30) == 0
 
 
@@ -184,6 +275,7 @@ async def test_another_key_is_named_as_the_cause(tmp_path):
     [
         ("127.0.0.1:8000", "k" * 32, "127.0.0.1:8000"),
         ("http://127.0.0.1:8000/v1", "k" * 32, "host and port"),
+        ("--upstreams=/dev/null", "k" * 32, "/dev/null"),
         ("http://127.0.0.1:8000", "", "--gateway-key"),
         ("http://127.0.0.1:8000", "k" * 32 + "\n" + "j" * 32, "--gateway-key"),
     ],

@@ -98,6 +98,8 @@ CASES = {
     "queue": ({"vllm:num_requests_waiting": "40x9", "vllm:num_requests_running": "8x9"}, 6, ["QueueGrows"]),
     "gateway down": ({'up{job="elastic-gateway"}': "0x5"}, 2, ["GatewayDown"]),
     "gateway lost": ({'elastic_gateway_requests_lost_total{reason="mismatch"}': "0 1"}, 1, ["GatewayLostRequests"]),
+    "rollout": ({'elastic_gateway_model_versions{model="m"}': "2x40"}, 30, []),
+    "mixed weights": ({'elastic_gateway_model_versions{model="m"}': "2x70"}, 65, ["GatewayMixedWeights"]),
     "gateway resolves no address": ({'up{job="elastic-gateway"}': "1x5"}, 2, ["GatewayWithoutDaemon"]),
     "gateway has one of two daemons": (
         {'up{job="elastic-gateway"}': "1x5"}

@@ -16,13 +16,13 @@ from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.placement import Source
 from elastic_daemon.controller.protocol import RecoveryKind
 from elastic_daemon.controller.recovery.record import RecoveryPhase
-from elastic_daemon.gateway.metrics import PREFIX, Count
+from elastic_daemon.gateway.metrics import PREFIX
 from elastic_daemon.telemetry.exposition import RegistryRenderer
 from elastic_daemon.telemetry.integrity import NON_FINITE_OUTCOMES
 from elastic_daemon.telemetry.metrics import PRESERVED_LABELS, Metrics
 from tests.support.documents import ROOT
 from tests.unit.api.fake_control_plane import AUTOSCALE_POLICY, FakeControlPlane
-from tests.unit.telemetry.exported_metrics import EXPORTED, VIEW
+from tests.unit.telemetry.exported_metrics import EXPORTED, GATEWAY_EXPORTED, VIEW
 
 DEPLOY = ROOT / "deploy"
 VLLM: dict[str, dict[str, Any]] = json.loads((Path(__file__).parent / "data" / "vllm_metrics.json").read_text())[
@@ -53,12 +53,8 @@ SELECTOR = re.compile(r"\b((?:elastic_|vllm:)\w+|up\b)(?:\{([^}]*)\})?")
 
 def samples() -> dict[str, tuple[str, set[str]]]:
     """Map each exported sample name to its metric and labels."""
-    metrics = {name: (type_, set(labels)) for name, (type_, labels) in EXPORTED.items()}
+    metrics = {name: (type_, set(labels)) for name, (type_, labels) in (EXPORTED | GATEWAY_EXPORTED).items()}
     metrics |= {name: (metric["type"], set(metric["labels"])) for name, metric in VLLM.items()}
-    for count in Count:
-        name, reason = count.value
-        metrics[PREFIX + name] = "counter", {"reason"} if reason else set()
-    metrics[f"{PREFIX}upstream_ready"] = "gauge", {"upstream"}
     found = {}
     for name, (type_, labels) in metrics.items():
         for suffix in ("_bucket", "_sum", "_count") if type_ == "histogram" else ("",):

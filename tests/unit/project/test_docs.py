@@ -21,17 +21,17 @@ from elastic_daemon.controller.placement import expert_safety, initial, slots_pe
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.controller.recovery.record import RecoveryPhase
 from elastic_daemon.controller.state import NEXT_PHASES, TERMINAL_PHASES, Phase
-from elastic_daemon.gateway.metrics import SharedCounts
 from elastic_daemon.node.runtime.files import SOCKET_NAMES
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
 from scripts import cli_doc, config_doc, flags_doc, support_matrix_doc
 from tests.support.documented_commands import BENCH_SMOKE_ARGS, import_bench
 from tests.support.documents import CODE_BLOCK, DOCS, DOCUMENTS, ROOT, anchors, prose, spans
-from tests.unit.telemetry.exported_metrics import EXPORTED
+from tests.unit.telemetry.exported_metrics import EXPORTED, GATEWAY_EXPORTED
 from watchdog.cli import make_parser as watchdog_parser
 from watchdog.policy.verdict import Verdict
 
+SANDBOX_QUEUE = "elastic_sandbox_jobs_waiting"  # of the API servers
 README = ROOT / "README.md"
 API, ARCHITECTURE, CONFIGURATION, EVENTS, METRICS, OPERATIONS, PLANNING = (
     DOCS / f"{name}.md"
@@ -278,10 +278,10 @@ def test_every_metric_is_documented() -> None:
 
 def test_named_metrics_exist() -> None:
     named = {name for path in DOCUMENTS for name in re.findall(r"\belastic_[a-z_]+\b(?![./])", prose(path))}
-    of_gateway = {sample.name for family in SharedCounts(1).collect([("url", True)]) for sample in family.samples}
+    of_gateway = set(GATEWAY_EXPORTED)
     assert of_gateway <= named
     others = named - of_gateway - {"elastic_daemon"}
-    assert {name.removesuffix("_bucket").removesuffix("_count") for name in others} <= EXPORTED.keys()
+    assert {name.removesuffix("_bucket").removesuffix("_count") for name in others} <= {*EXPORTED, SANDBOX_QUEUE}
 
 
 def test_every_event_is_documented() -> None:

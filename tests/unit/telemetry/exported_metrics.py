@@ -3,7 +3,10 @@
 from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_daemon.controller.health_report import HealthView
+from elastic_daemon.gateway.decisions.protocol import Daemon
+from elastic_daemon.gateway.metrics import Metrics as GatewayMetrics
 from elastic_daemon.telemetry.metrics import Metrics
+from elastic_daemon.wire.tunnel import ServerState, ServerStatus
 
 EXPORTED = {
     "elastic_autoscale_demand_ranks": ("gauge", ()),
@@ -51,6 +54,17 @@ EXPORTED = {
     "elastic_watchdog_up": ("gauge", ()),
     "elastic_watchdog_verdicts_total": ("counter", ("signal", "verdict")),
 }
+
+
+def _describe_gateway():
+    daemon = Daemon("url", status=ServerStatus(ServerState.READY, "w", True, {"model": ""}))
+    return {
+        family.name + "_total" * (family.type == "counter"): (family.type, tuple(family.samples[-1].labels))
+        for family in GatewayMetrics(1).collect([daemon])
+    }
+
+
+GATEWAY_EXPORTED = _describe_gateway()
 VIEW = HealthView(None, "m", 4, 0, {}, {}, 0.0)
 
 

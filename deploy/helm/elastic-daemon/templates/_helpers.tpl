@@ -36,6 +36,12 @@ http://{{ include "elastic-daemon.name" . }}.{{ .Release.Namespace }}.svc:{{ .Va
 {{- if $enabled }}true{{ end }}
 {{- end }}
 
+{{/* Behind gateways, a single pod keeps only the requests that no other can continue, as after a change of the model. */}}
+{{- define "elastic-daemon.shutdownTimeout" -}}
+{{- $outlastsStreams := and (not .Values.gpusPerNode) (not (empty (include "elastic-daemon.hasGateways" .))) }}
+{{- max .Values.timeouts.shutdown (ternary .Values.timeouts.gateway 0 $outlastsStreams) }}
+{{- end }}
+
 {{/* Not empty if the clients' Service cannot be trusted to lead to a daemon, ready or not. */}}
 {{- define "elastic-daemon.hasDaemonService" -}}
 {{- if or (include "elastic-daemon.hasGateways" .) (not .Values.gpusPerNode) }}true{{ end }}
@@ -164,7 +170,7 @@ strategy:
 {{- if include "elastic-daemon.sharesCommit" . }}
 - --commit-lease={{ include "elastic-daemon.name" . }}-commit
 {{- end }}
-- --shutdown-timeout={{ int .Values.timeouts.shutdown }}
+- --shutdown-timeout={{ include "elastic-daemon.shutdownTimeout" . }}
 - --hold-timeout={{ int .Values.timeouts.hold }}
 {{- range .Values.extraArgs }}
 - {{ quote . }}

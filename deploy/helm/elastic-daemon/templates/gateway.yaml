@@ -1,7 +1,15 @@
 {{- define "elastic-daemon.gatewayPod" -}}
 {{- $values := .Values.gateway }}
 {{- /* Services route to a terminating pod for a few seconds, and the gateway stops listening on SIGTERM. */}}
-{{- $preStop := 10 -}}
+{{- $preStop := 10 }}
+{{- /* A pod above its request is the first to be evicted, so it requests all that its workers may use. */}}
+{{- $resources := deepCopy ($values.resources | default dict) }}
+{{- if not (or ($resources.requests).memory ($resources.limits).memory) }}
+  {{- $flags := join " " ($values.extraArgs | default list) }}
+  {{- $workers := regexFind `\d+` (regexFind `--workers[= ]\d+` $flags) | default "1" }}
+  {{- $bytes := regexFind `\d+` (regexFind `--max-memory[= ]\d+` $flags) | default "1073741824" }}
+  {{- $_ := set $resources "requests" (set ($resources.requests | default dict) "memory" (toString (mul $workers $bytes))) }}
+{{- end -}}
 metadata:
   labels:
     {{- include "elastic-daemon.componentSelector" (list . "gateway") | nindent 4 }}
@@ -56,7 +64,7 @@ spec:
       lifecycle:
         preStop:
           exec: {command: [sleep, {{ quote $preStop }}]}
-      resources: {{ toJson ($values.resources | default dict) }}
+      resources: {{ toJson $resources }}
       volumeMounts:
         - {name: keys, mountPath: /etc/elastic-daemon, readOnly: true}
   volumes:

@@ -17,6 +17,6 @@ spec:
       "labels" (dict "elastic-daemon/clients" (include "elastic-daemon.name" .))
       "args" (include "elastic-daemon.serveArgs" .) "keys" (list "apiKey" "adminKey" "gatewayKey")
       "ports" (dict "http" 8000) "probePort" "http" "readyFailures" 15
-      "preStop" $preStop "gracePeriod" (add $preStop .Values.timeouts.shutdown 20)
+      "preStop" $preStop "gracePeriod" (add $preStop (include "elastic-daemon.shutdownTimeout" .) 20)
     ) | nindent 4 }}
 {{- end }}

@@ -5,8 +5,8 @@ const SAMPLE = /^vllm:(\w+)\{.*\} (\S+)$/gm;
 
 const NAMES = ["generation_tokens_total", "prompt_tokens_total", "time_to_first_token_seconds_sum", "time_to_first_token_seconds_count", "kv_cache_usage_perc", "num_requests_waiting"];
 
-// All metrics of a large group take megabytes.
-export const LOAD_PATH = `metrics?${new URLSearchParams(NAMES.map((name) => ["name[]", `vllm:${name}`]))}`;
+// All metrics of a large group take megabytes. Without `of`, a gateway would return its own.
+export const LOAD_PATH = `metrics?of=daemon&${new URLSearchParams(NAMES.map((name) => ["name[]", `vllm:${name}`]))}`;
 
 let samples = [];
 

@@ -14,6 +14,14 @@ log = structlog.get_logger(__name__)
 
 MAX_FIELD_CHARS: Final = 200
 """Of what a client chooses."""
+LOG_FIELDS: Final = "elastic_log_fields"
+"""The key in a request's ASGI state under which the application can add fields, or correct them."""
+
+
+def get_request_id(scope: Scope) -> str | None:
+    """Return the id of the response, once vLLM has accepted the request."""
+    metadata = scope.get("state", {}).get("request_metadata")
+    return metadata.request_id if metadata else None
 
 
 class AccessLog:
@@ -40,18 +48,21 @@ class AccessLog:
             status = status or 500
             raise
         finally:
-            metadata = state.get("request_metadata")  # vLLM's, once it has accepted the request
-            request_id = metadata.request_id if metadata else Headers(scope=scope).get("x-request-id")
-            log.info(
-                "request",
-                method=scope["method"],
-                path=scope["path"][:MAX_FIELD_CHARS],
-                status=status,
-                request_id=request_id and request_id[:MAX_FIELD_CHARS],
-                client=(scope.get("client") or (None,))[0],
-                seconds=round(time.monotonic() - started_at, 3),
-            )
+            fields = {
+                "method": scope["method"],
+                "path": scope["path"],
+                "status": status,
+                "request_id": get_request_id(scope) or Headers(scope=scope).get("x-request-id"),
+                "client": (scope.get("client") or (None,))[0],
+                "seconds": round(time.monotonic() - started_at, 3),
+            }
+            fields |= {name: value for name, value in state.get(LOG_FIELDS, {}).items() if value or name not in fields}
+            log.info("request", **{name: _shorten(value) for name, value in fields.items()})
 
     def _is_omitted(self, method: str, path: str) -> bool:
         canonical = resolve_path_alias(method, path)
         return path in self._excluded or (is_control_path(canonical) and not needs_admin(method, canonical))
+
+
+def _shorten(value: object) -> object:
+    return value[:MAX_FIELD_CHARS] if isinstance(value, str) else value

@@ -1,0 +1,83 @@
+"""The routes that the gateway answers itself: its probes, its metrics and its reload."""
+
+import asyncio
+import os
+import signal
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, Final, cast
+
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+from starlette.responses import JSONResponse, Response
+from starlette.types import Receive, Scope, Send
+
+from elastic_daemon.api.auth import AuthMiddleware, AuthRules
+from elastic_daemon.api.error_responses import bad_request, unavailable
+from elastic_daemon.api.paths import SAFE_METHODS
+from elastic_daemon.gateway.config import GatewayConfig
+from elastic_daemon.gateway.forwarding import Forwarding
+from elastic_daemon.gateway.metrics import Metrics
+from elastic_daemon.gateway.upstream_list import UpstreamList
+
+DAEMON_METRICS_QUERY: Final = b"of=daemon"
+"""With this, `/metrics` goes to the same daemon as the dashboard's other requests."""
+RELOAD_POLL_S, RELOAD_TIMEOUT_S = 0.01, 10.0
+
+
+class OwnRoutes:
+    """`refresh` brings the worker's list of daemons and its gauges up to date, which all do within `refresh_s`."""
+
+    def __init__(
+        self,
+        forwarding: Forwarding,
+        config: GatewayConfig,
+        metrics: Metrics,
+        upstreams: UpstreamList,
+        refresh: Callable[[], None],
+        refresh_s: float,
+    ) -> None:
+        self._forwarding, self._config, self._metrics, self._upstreams = forwarding, config, metrics, upstreams
+        self._dispatcher, self._refresh, self._refresh_s = forwarding.exchanges.dispatcher, refresh, refresh_s
+        self._guarded_reload = AuthMiddleware(self._reload, AuthRules((), loopback=True))
+        self.is_stopping = False
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        method, path = scope["method"], scope["path"]
+        if method == "POST" and path == "/reload" and self._config.upstreams_file is not None:
+            return await self._guarded_reload(scope, receive, send)
+        is_probe = method in SAFE_METHODS and self._config.has_own_probes
+        app = self._answer_probe(path, scope["query_string"]) if is_probe else None
+        await (app or self._forwarding)(scope, receive, send)
+
+    def _answer_probe(self, path: str, query: bytes) -> Response | None:
+        if path == "/livez":
+            return JSONResponse({"status": "ok"})
+        if path == "/readyz":
+            if self.is_stopping:
+                return unavailable("the gateway is stopping")
+            if not (ready := sum(one.is_ready and one.weight > 0 for one in self._dispatcher.daemons.values())):
+                return unavailable("no daemon is ready; the gateway's log says why")
+            return JSONResponse({"status": "ok", "ready_upstreams": ready})
+        if path == "/metrics" and DAEMON_METRICS_QUERY not in query.split(b"&"):
+            self._refresh()
+            families = list(self._metrics.collect(self._dispatcher.daemons.values()))
+            registry = cast(Any, SimpleNamespace(collect=lambda: families))
+            return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
+        return None
+
+    async def _reload(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Respond as a daemon does, for `elastic-daemon reload`."""
+        before = self._upstreams.read()
+        os.kill(os.getppid(), signal.SIGHUP)
+        try:
+            async with asyncio.timeout(RELOAD_TIMEOUT_S):
+                while (after := self._upstreams.read()).serial == before.serial:
+                    await asyncio.sleep(RELOAD_POLL_S)
+        except TimeoutError:
+            return await unavailable("the gateway has not read its --upstreams file yet")(scope, receive, send)
+        if after.error is not None:
+            return await bad_request(after.error)(scope, receive, send)
+        await asyncio.sleep(self._refresh_s)
+        listed = ", ".join(f"{target.url} weight={weight:g}" for target, weight in after.weights)
+        values = {} if after.weights == before.weights else {"upstreams": listed}
+        await JSONResponse({"applied": list(values), "needs_restart": [], "values": values})(scope, receive, send)
