@@ -182,7 +182,7 @@ def _add_drill_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
         "Stream completions twice, kill a rank during the second run, and compare the runs token by token.\n"
         "Uses the daemon at --url or in --runtime-dir, or else starts a temporary one.\n"
         "--fault corrupt damages the rank instead, always in a temporary daemon with integrity checks. Only streams\n"
-        "that run before finite damage is detected may then differ, or end with an error that says so; with NaN, none may."
+        "that run before finite damage is detected may differ, or end with an error that says so; with NaN, none may."
     )
     add_connection_arguments(drill)
     add = drill.add_argument

@@ -76,9 +76,10 @@ class Metrics:
             kind = GaugeMetricFamily if name in GAUGES else CounterMetricFamily
             yield kind(PREFIX + name, description, values[name,])
         for name, (description, reasons) in BY_REASON.items():
-            yield (family := CounterMetricFamily(PREFIX + name, description, labels=["reason"]))
+            family = CounterMetricFamily(PREFIX + name, description, labels=["reason"])
             for reason in reasons:
                 family.add_metric([reason], values[name, reason])
+            yield family
         yield from _describe_upstreams(daemons, values)
         yield _count_versions(daemons)
 

@@ -131,9 +131,9 @@ gateway:
   replicas: 2
   # Flags of `elastic-daemon gateway`, such as [--workers=4].
   extraArgs: []
-  # Without a request or limit for memory, the pod requests --max-memory (1 GiB) for each worker.
+  # The default memory request is the limit, or else --max-memory (1 GiB) for each worker.
   resources:
-    requests: {cpu: 500m}
+    requests: {cpu: 500m, memory: ""}
   nodeSelector: {}
   tolerations: []
   affinity: {}

@@ -9,7 +9,7 @@ import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 import torch
@@ -194,10 +194,10 @@ async def test_servers_receive_group_load(harness):
     await harness.rank.report_usage(0.5)
     await first.outputs()
     second.writer.write(encode_control(ApiServerStatus(0, 0, 2, 0, None)))
-    assert await second.expect(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.5)
+    assert await second.expect(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.5, stalled_s=ANY)
     await harness.serve(serving=False)
     second.writer.write(encode_control(ApiServerStatus(0, 0, 2, 0, None)))
-    assert await second.expect(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.0), (
+    assert await second.expect(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.0, stalled_s=ANY), (
         "the rank is lost, but its request still waits"
     )
 

@@ -174,8 +174,8 @@ class Simulation:
         status = server.status(self.now)
         if server.mode not in ("stalled", "no ranks"):
             link.position, client.waiting_since = link.position + 1, self.now
-            client.visits.clear()
             if client.is_stream:
+                client.visits.clear()  # any other request starts again when it moves
                 client.tokens.append((link.position, self.get_version(server, client)))
                 dispatcher.on_output(request, True)
             if link.position == client.length:

@@ -165,7 +165,8 @@ def test_scrape_config() -> None:
 
 def test_dashboard_layout_is_consistent() -> None:
     panels = DASHBOARD["panels"]
-    assert [panel["id"] for panel in panels] == list(range(1, len(panels) + 1))
+    ids = [one["id"] for panel in panels for one in (panel, *panel.get("panels", ()))]
+    assert ids == list(range(1, len(ids) + 1))
     taken: set[tuple[int, int]] = set()
     for panel in panels:
         at = panel["gridPos"]

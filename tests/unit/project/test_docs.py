@@ -269,7 +269,7 @@ def test_api_covers_the_runtime_files() -> None:
 
 def test_every_metric_is_documented() -> None:
     rows = {name: row for row in prose(METRICS).splitlines() for name in re.findall(r"^\| `(elastic_\w+)` \|", row)}
-    assert rows.keys() == EXPORTED.keys()
+    assert rows.keys() == {*EXPORTED, SANDBOX_QUEUE}
     for name, (type_, labels) in EXPORTED.items():
         _, _, documented_type, documented_labels, _, _ = rows[name].split("|")
         assert documented_type.strip() == type_, name

@@ -4,11 +4,12 @@
 {{- $preStop := 10 }}
 {{- /* A pod above its request is the first to be evicted, so it requests all that its workers may use. */}}
 {{- $resources := deepCopy ($values.resources | default dict) }}
-{{- if not (or ($resources.requests).memory ($resources.limits).memory) }}
+{{- if not ($resources.requests).memory }}
   {{- $flags := join " " ($values.extraArgs | default list) }}
   {{- $workers := regexFind `\d+` (regexFind `--workers[= ]\d+` $flags) | default "1" }}
   {{- $bytes := regexFind `\d+` (regexFind `--max-memory[= ]\d+` $flags) | default "1073741824" }}
-  {{- $_ := set $resources "requests" (set ($resources.requests | default dict) "memory" (toString (mul $workers $bytes))) }}
+  {{- $memory := ($resources.limits).memory | default (toString (mul $workers $bytes)) }}
+  {{- $_ := set $resources "requests" (set ($resources.requests | default dict) "memory" $memory) }}
 {{- end -}}
 metadata:
   labels:

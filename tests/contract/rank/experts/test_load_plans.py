@@ -167,10 +167,21 @@ def test_identical_tensors_in_the_sample_do_not_confuse_the_plan(prepare):
     assert load_with_plans(*prepare(lambda _, w: w.roll(16, 0), other=equal)) == LOST
 
 
+def change_on_read(path, monkeypatch):
+    read, changed = os.preadv, path.read_bytes()[:-4] + bytes(4)
+
+    def change_and_read(*args):
+        with path.open("r+b") as file:
+            file.write(changed)
+        return read(*args)
+
+    monkeypatch.setattr(os, "preadv", change_and_read)
+
+
 def test_file_changed_during_read_writes_no_slot(prepare, tmp_path, monkeypatch):
     slots, loader = prepare()
-    before, read = slots.copy_to_host(0, 0), os.preadv
-    monkeypatch.setattr(os, "preadv", lambda *args: os.utime(tmp_path / "model.safetensors", (1, 1)) or read(*args))
+    before = slots.copy_to_host(0, 0)
+    change_on_read(tmp_path / "model.safetensors", monkeypatch)
     with pytest.raises(CheckpointChangedError):
         loader.load_from_checkpoint(LOST)
     assert slots.slot_equals(LOST[0], before)
@@ -180,8 +191,7 @@ def test_failed_load_leaves_no_reader_thread(prepare, tmp_path, monkeypatch):
     """A leftover reader would write into the buffers of the next attempt."""
     monkeypatch.setattr(direct_load, "BATCH_BYTES", 1)
     _, loader = prepare()
-    read = os.preadv
-    monkeypatch.setattr(os, "preadv", lambda *args: os.utime(tmp_path / "model.safetensors", (1, 1)) or read(*args))
+    change_on_read(tmp_path / "model.safetensors", monkeypatch)
     with pytest.raises(CheckpointChangedError) as _failed:  # keeps the load's frames alive
         loader.load_from_checkpoint(LOST)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("staging")]
