@@ -1,5 +1,6 @@
 """The cases. Each starts from a whole release under load, and raises Failure if the release misbehaves."""
 
+import json
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -63,6 +64,22 @@ def lose_replica(release: Release, _: str) -> None:
     with cluster.fault("power-off", "power-on", str(old.node)):
         time.sleep(OBSERVE_S)
     wait_for("Kubernetes to notice the reboot", lambda: old not in release.pods())
+
+
+def lose_gpus_of_replica(release: Release, _: str) -> None:
+    pod = release.pods()[0]
+    release.cluster.kubectl("exec", pod.name, "--", "elastic-watchdog", "simulate", "lose", "--gpu=all", "--event")
+    wait_for(f"{pod.name} to stop being ready", lambda: pod not in release.pods())
+    time.sleep(OBSERVE_S)
+    release.cluster.kubectl("delete", "pod", pod.name, "--ignore-not-found")
+
+
+def roll_model(release: Release, _: str) -> None:
+    """No stream can move to a model with other sampling defaults, so the old pods must finish them."""
+    before = {pod.name for pod in release.pods()}
+    flags = json.dumps(['--override-generation-config={"repetition_penalty":1.0001}'])
+    release.deploy(release.cluster.image, f"--set-json=extraArgs={flags}")
+    wait_for("the old pods to be gone", lambda: not before & {pod.name for pod in release.pods()})
 
 
 def install(release: Release, _: str) -> None:
@@ -183,6 +200,10 @@ CASES = {
     "replicas": Case(
         "two single pods: restart both, power one off", lose_replica, 12, "faults", None, ReplicatedRelease
     ),
+    "replica-gpus": Case(
+        "two single pods: one loses all GPUs", lose_gpus_of_replica, 12, own_release=ReplicatedRelease
+    ),
+    "replica-model": Case("two single pods: roll out another model", roll_model, 12, own_release=ReplicatedRelease),
     "install": Case("install and `helm test`", install, 5),
     "kill-rank": Case("kill a rank", kill_rank, 5),
     "fail-gpu": Case("fail a GPU; its pod is replaced", fail_gpu, 5),

@@ -283,12 +283,13 @@ class AutoscaledRelease(Release):
 
 
 class ReplicatedRelease(Release):
-    """Two single pods on different nodes."""
+    """Two single pods on different nodes, with the default timeouts."""
 
     REPLICAS = 2
 
     def _values(self, image: str) -> dict[str, Any]:
         values = super()._values(image)
+        del values["timeouts"]
         worker = _placed_on(self.cluster.hostnames[1:NODES])
         return values | {"gpus": RANKS_PER_WORKER, "gpusPerNode": 0, "replicas": self.REPLICAS, "worker": worker}
 

@@ -36,10 +36,12 @@ class AccessLog:
         if scope["type"] != "http" or self._is_omitted(scope["method"], scope["path"]):
             return await self._app(scope, receive, send)
         started_at, state, status = time.monotonic(), scope.setdefault("state", {}), None
+        headers = scope["headers"]  # the response's take precedence
 
         def send_and_observe(message: Message) -> Awaitable[None]:  # not a coroutine: this runs for every token
-            nonlocal status
-            status = status or message.get("status")
+            nonlocal status, headers
+            if status is None:
+                status, headers = message.get("status"), [*message.get("headers", ()), *headers]
             return send(message)
 
         try:
@@ -52,7 +54,7 @@ class AccessLog:
                 "method": scope["method"],
                 "path": scope["path"],
                 "status": status,
-                "request_id": get_request_id(scope) or Headers(scope=scope).get("x-request-id"),
+                "request_id": get_request_id(scope) or Headers(raw=list(headers)).get("x-request-id"),
                 "client": (scope.get("client") or (None,))[0],
                 "seconds": round(time.monotonic() - started_at, 3),
             }

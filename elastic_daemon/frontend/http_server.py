@@ -230,7 +230,8 @@ class ApiServer:
             app = AccessLog(app, deployment.args.disable_access_log_for_endpoints)
         if settings.serves_gateways:
             self._capabilities = describe_capabilities(deployment)
-            app = TunnelMiddleware(app, settings.gateway_key, self._client, self._get_state, self._get_status)
+            key, fingerprint = settings.gateway_key, state.openai_serving_chat.system_fingerprint
+            app = TunnelMiddleware(app, key, self._client, self._get_state, self._get_status, fingerprint)
         _configure_uvicorn_logging()
         self._server = EmbeddedServer(make_server_config(app, tls, get_keep_alive_s(), lifespan="on", log_config=None))
 

@@ -50,6 +50,7 @@ from elastic_daemon.frontend.requests.validation import (
     validate_transfer_params,
 )
 from elastic_daemon.frontend.resume.resumable_llm import ResumableAsyncLLM
+from elastic_daemon.frontend.resume.stable_ids import install_stable_fingerprint
 from elastic_daemon.vllm_compat import request_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import multimodal
@@ -185,6 +186,7 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
         request_logging.enable_info_logging(request_logging.REQUEST_LOGGERS)
     await init_app_state(llm, app.state, args, SUPPORTED_TASKS)
     install_error_reporting(app.state)
+    install_stable_fingerprint(app.state)
     offload_large_responses(app.state)
     return app
 

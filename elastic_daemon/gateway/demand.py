@@ -101,9 +101,9 @@ def _digest_prefixes(fields: Fields) -> Iterator[bytes]:
     """Yield a digest of the request up to each of its first messages. User messages in a row count as one.
 
     Agents change their system prompt, move `cache_control`, turn strings into parts and prune the results of tools, so
-    only the text of users and assistants counts.
+    only the text of users and assistants counts, and the number of other messages.
     """
-    digest, has_text = xxh3_64(), False
+    digest, has_begun = xxh3_64(), False
     if not _is_list(messages := fields.messages or fields.input):
         text = memoryview(messages or fields.prompt)[1:-1]
         for end in range(FIRST_BLOCK_BYTES, min(max(len(text), FIRST_BLOCK_BYTES), MAX_PROMPT_BYTES) + 1, BLOCK_BYTES):
@@ -113,16 +113,17 @@ def _digest_prefixes(fields: Fields) -> Iterator[bytes]:
     for message in _read_items(messages):
         if message.role in ("system", "developer"):
             continue
-        if has_text and message.role != "user":
-            yield digest.digest()
-            has_text = False
+        if message.role != "user":
+            if has_begun:
+                yield digest.digest()
+            digest.update(b"\n")
+        has_begun = True
         if message.role in ("user", "assistant"):
             texts = (part.text for part in _read_items(message.content)) if _is_list(message.content) else ()
             for one in texts or (message.content,):
                 if one and one != _NULL:
                     digest.update(one)
-                    has_text = True
-    if has_text:
+    if has_begun:
         yield digest.digest()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -42,6 +43,7 @@ KEEP_ALIVE_INTERVAL_S: Final = 5.0
 """Of the comments in a stream that waits."""
 CHARGE_STEP_BYTES: Final = 8 << 10
 MAX_ERROR_BYTES: Final = 1 << 20
+CONTEXT_ERROR: Final = re.compile(rb"context length|max_model_len|maximum model length")
 
 
 @dataclass(slots=True)
@@ -201,7 +203,7 @@ class Exchange:
         self._reply.fail(*self._refusal)
 
     def fail(self, loss: Loss, message: str) -> None:
-        message += f": {self._mismatch}" if loss is Loss.MISMATCH and self._mismatch else ""
+        message += f": {self._mismatch}" if loss in (Loss.MISMATCH, Loss.NO_UPSTREAM) and self._mismatch else ""
         if self._request.demand.kind is Kind.GENERATION:
             self._shared.metrics.count("requests_lost_total", loss)
             fields = {"request_id": self.request_id or None, "sent_bytes": self._reply.sent_bytes}
@@ -280,6 +282,7 @@ class Exchange:
             if is_last:
                 if self._refusal is None or status != HTTPStatus.NOT_FOUND:  # the daemon that has it knows better
                     self._refusal = *head, bytes(self._held)
+                request.is_too_long = status == HTTPStatus.BAD_REQUEST and bool(CONTEXT_ERROR.search(self._held))
                 self._dispatcher.on_refused(request, status)
                 self._shared.act()
         elif is_last or request.is_forgotten or request.demand.kind is Kind.CONTROL:

@@ -1,5 +1,6 @@
 """The ASGI application that reads a client's request, and has a daemon serve it."""
 
+import asyncio
 import json
 import time
 from collections.abc import Callable
@@ -29,6 +30,8 @@ CYCLE: Final = "elastic_cycle"
 """The key of uvicorn's object for a request, in its ASGI state."""
 KEY_CHECK_PATH: Final = b"/version"
 """It needs the same key as inference, and costs nothing."""
+KEY_CHECK_TIMEOUT_S: Final = 30.0
+"""An unread request cannot get keep-alive comments, so it must end before a proxy gives up on it."""
 MODELS_PATH, RESPONSES_PATH = "/v1/models", "/v1/responses/"
 
 
@@ -78,8 +81,7 @@ class Forwarding:
         started_at, memory = time.monotonic(), self.exchanges.memory
         headers = dict(scope["headers"])
         if _may_upload_much(headers) and not self._is_trusted(credentials):
-            check = await self._fetch(scope, KEY_CHECK_PATH, Demand(Kind.QUERY))
-            self._keys.on_response(credentials, check.status_code)
+            check = await self._check_key(credentials, scope)
             if check.status_code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.SERVICE_UNAVAILABLE):
                 return await check(scope, receive, send)
             on_checked()
@@ -108,6 +110,15 @@ class Forwarding:
                 if policy.is_known:
                     self._keys.on_response(credentials, exchange.status)
                     self._record(scope, demand, exchange, started_at)
+
+    async def _check_key(self, credentials: bytes, scope: Scope) -> Response:
+        try:
+            async with asyncio.timeout(KEY_CHECK_TIMEOUT_S):
+                check = await self._fetch(scope, KEY_CHECK_PATH, Demand(Kind.QUERY))
+        except TimeoutError:
+            return unavailable(f"no daemon could check the request's key for {KEY_CHECK_TIMEOUT_S:g} s")
+        self._keys.on_response(credentials, check.status_code)
+        return check
 
     def _is_trusted(self, credentials: bytes) -> bool:
         """While no daemon can check a key, its last answer counts."""

@@ -51,13 +51,15 @@ class OwnRoutes:
 
     def _answer_probe(self, path: str, query: bytes) -> Response | None:
         if path == "/livez":
-            return JSONResponse({"status": "ok"})
+            return JSONResponse({"turning": True})
         if path == "/readyz":
             if self.is_stopping:
-                return unavailable("the gateway is stopping")
-            if not (ready := sum(one.is_ready and one.weight > 0 for one in self._dispatcher.daemons.values())):
-                return unavailable("no daemon is ready; the gateway's log says why")
-            return JSONResponse({"status": "ok", "ready_upstreams": ready})
+                status, reason = "stopping", "the gateway is stopping"
+            elif not any(one.is_ready and one.weight for one in self._dispatcher.daemons.values()):
+                status, reason = "unavailable", "no daemon is ready; the gateway's log says why"
+            else:
+                status, reason = "ok", None
+            return JSONResponse({"ready": not reason, "status": status, "reason": reason}, 503 if reason else 200)
         if path == "/metrics" and DAEMON_METRICS_QUERY not in query.split(b"&"):
             self._refresh()
             families = list(self._metrics.collect(self._dispatcher.daemons.values()))

@@ -26,6 +26,7 @@ POLL_TIMEOUT_S: Final = 2.0
 RESOLVE_INTERVAL_S: Final = 1.0
 MAX_STATUS_BYTES: Final = 4 << 20
 
+NO_ANSWER: Final = "no answer"
 HINTS: Final = {
     200: "it was started without --gateway-key",
     403: "it has another --gateway-key",
@@ -96,7 +97,7 @@ class Upstream:
 
 
 def describe_error(error: BaseException) -> str:
-    return "no answer" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
+    return NO_ANSWER if isinstance(error, TimeoutError) else str(error) or type(error).__name__
 
 
 class Upstreams:
@@ -176,7 +177,7 @@ class Upstreams:
             elif status is not None and problem != logged:
                 log.info("upstream_ready", upstream=daemon.url, weights=status.weights, models=list(status.models))
             logged = problem
-            self._dispatcher.on_poll(daemon, number, status, is_reachable)
+            self._dispatcher.on_poll(daemon, number, status, is_reachable, is_silent=problem == NO_ANSWER)
             self._on_change()
             await asyncio.sleep(URGENT_POLL_INTERVAL_S)
             if not self._dispatcher.held:

@@ -257,6 +257,10 @@ class DrillResult:
             problems.append("no stream was running when the rank was killed")
         elif self.strike is not None and not self.recoveries:
             problems.append("the daemon reported no recovery")
+        elif (counts := [n for one in self.recoveries for n in (one.get("requests") or {}).values()]) and not any(
+            counts
+        ):
+            problems.append("the daemon had none of the streams: give --url the daemon, not a gateway")
         if lost:
             problems.append(f"{len(lost)} streams lost: {self.stream_errors.get(lost[0], 'no error given')}")
         elif lost_by_daemon := sum((report.get("requests") or {}).get("lost", 0) for report in self.recoveries):

@@ -24,6 +24,7 @@ class Opening(msgspec.Struct, array_like=True, tag=1):
     weights: str
     seed: bytes
     created_at: float
+    fingerprint: str | None = None
 
 
 class Prompt(msgspec.Struct, array_like=True, tag=2):
@@ -68,7 +69,13 @@ class ResumeError(Exception):
 class Journal:
     """The journal of one request on this server. `recorded` are the entries of earlier servers. Raise ResumeError."""
 
-    def __init__(self, weights: str, recorded: bytes = b"", models: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        weights: str,
+        recorded: bytes = b"",
+        models: Mapping[str, str] | None = None,
+        fingerprint: str | None = None,
+    ) -> None:
         self.models = models or {}  # as in `ServerStatus`
         self._unsent: list[bytes] = []
         self.failure: str | None = None  # why the response cannot be resumed
@@ -79,10 +86,12 @@ class Journal:
             entries = [_DECODER.decode(entry) for _, entry in FrameReader().feed(recorded)]
         except msgspec.DecodeError as error:
             raise ResumeError(f"this version cannot read the journal: {error}") from error
-        opening = entries[0] if entries else self.record(Opening(weights, secrets.token_bytes(16), time.time()))
+        opening = (
+            entries[0] if entries else self.record(Opening(weights, secrets.token_bytes(16), time.time(), fingerprint))
+        )
         if not isinstance(opening, Opening) or opening.weights != weights:
             raise ResumeError("the response began on other weights")
-        self.ids = StableIds(opening.seed, opening.created_at)
+        self.ids = StableIds(opening.seed, opening.created_at, opening.fingerprint or fingerprint)
         self.prompts = {entry.index: entry for entry in entries if isinstance(entry, Prompt)}
         self._to_replay = deque(entry for entry in entries if isinstance(entry, Output))
         self._outputs: dict[int, list[Output]] = {}

@@ -1,4 +1,4 @@
-"""Makes the ids and timestamps in a response depend on a seed, so that a replay repeats them."""
+"""Takes the ids, timestamps and fingerprint of a response from its journal, so that a replay repeats them."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Final
+
+from starlette.datastructures import State
 
 from elastic_daemon import patches
 
@@ -28,6 +30,7 @@ class StableIds:
 
     seed: bytes
     created_at: float
+    fingerprint: str | None = None  # it names the size of the group, and vLLM's version
     drawn: int = 0
 
     def draw(self) -> bytes:
@@ -36,7 +39,7 @@ class StableIds:
 
     def fork(self) -> StableIds:
         """Return the ids for work in another process."""
-        return StableIds(self.draw(), self.created_at)
+        return StableIds(self.draw(), self.created_at, self.fingerprint)
 
 
 CURRENT_IDS: ContextVar[StableIds | None] = ContextVar("CURRENT_IDS", default=None)
@@ -70,3 +73,14 @@ def install_stable_ids() -> None:
     for name in TIME_MODULES:
         patches.apply("frontend.stable_ids", importlib.import_module(name), time=_ModuleProxy(time, time=_time))
     patches.apply("frontend.stable_ids", importlib.import_module("vllm.parser.mistral"), choices=_choices)
+
+
+def _get_fingerprint(handler: object) -> str | None:
+    return vars(handler)["system_fingerprint"] if (ids := CURRENT_IDS.get()) is None else ids.fingerprint
+
+
+def install_stable_fingerprint(state: State) -> None:
+    """Patch the route handlers in the `state` of vLLM's application."""
+    for handler in (state.openai_serving_chat, state.openai_serving_completion):
+        subclass = type(type(handler).__name__, (type(handler),), {"system_fingerprint": property(_get_fingerprint)})
+        patches.apply("frontend.stable_fingerprint", handler, __class__=subclass)

@@ -69,9 +69,10 @@ class TunnelMiddleware:
         client: BaseEngineClient,
         get_state: Callable[[], ServerState],
         get_status: Callable[[ServerState], ServerStatus],
+        fingerprint: str | None,
     ) -> None:
         self._app, self._key, self._client = app, None if key is None else key.encode(), client
-        self._get_state, self._get_status = get_state, get_status
+        self._get_state, self._get_status, self._fingerprint = get_state, get_status, fingerprint
         status = get_status(ServerState.UNAVAILABLE)
         self._models, self._root_path = status.models, status.edge["root_path"]
         self._tunnels: set[_Tunnel] = set()
@@ -118,7 +119,7 @@ class TunnelMiddleware:
             self._tasks.spawn(self._send_states())
         try:
             recorded, receive = await _read_journal(receive, journal_bytes)
-            tunnel.journal = journal = Journal(weights, recorded, self._models)
+            tunnel.journal = journal = Journal(weights, recorded, self._models, self._fingerprint)
             CURRENT_JOURNAL.set(journal)
             CURRENT_IDS.set(journal.ids)
             IS_RESUMED.set(bool(recorded))

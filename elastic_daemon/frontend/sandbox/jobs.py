@@ -66,6 +66,7 @@ def encode_frame(*values: Any) -> memoryview:
     frame.seek(LENGTH.size)
     for value in values:
         _Pickler(frame, pickle.HIGHEST_PROTOCOL).dump(value)
-    view = frame.getbuffer()
-    LENGTH.pack_into(view, 0, len(view) - LENGTH.size)
-    return view
+    length = LENGTH.pack(frame.tell() - LENGTH.size)
+    frame.seek(0)
+    frame.write(length)
+    return memoryview(frame.getvalue())  # no copy. With `getbuffer`, the garbage collector may print a BufferError

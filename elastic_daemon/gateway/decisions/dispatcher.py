@@ -66,7 +66,12 @@ class Dispatcher:
         self._polls += 1
         return self._polls
 
-    def on_poll(self, daemon: Daemon, poll: int, status: ServerStatus | None, is_reachable: bool) -> None:
+    def on_poll(
+        self, daemon: Daemon, poll: int, status: ServerStatus | None, is_reachable: bool, is_silent: bool = False
+    ) -> None:
+        if status is not None or not daemon.polled:
+            daemon.seen_at = self.now
+        daemon.is_expected, daemon.is_silent = self.now - daemon.seen_at < self._timeouts.hold_s, is_silent
         daemon.polled, daemon.status, daemon.is_reachable = poll, status, is_reachable
         daemon.last_status = status or daemon.last_status
         for request in [request for request in self.held if is_available(daemon, request)]:
@@ -140,6 +145,8 @@ class Dispatcher:
         if request.has_begun and status == HTTPStatus.SERVICE_UNAVAILABLE:
             return self.on_given_back(request)
         request.refused_by[attempt.daemon] = 0 if request.has_begun else status
+        if not request.has_begun and status == HTTPStatus.BAD_REQUEST and (known := attempt.daemon.last_status):
+            request.refused_context = max(request.refused_context, known.max_model_len)
         self._close(request)
         if request.has_begun or (status in DEPENDS_ON_DAEMON and request.demand.kind is not Kind.CONTROL):
             return self._continue(request)
@@ -250,13 +257,18 @@ class Dispatcher:
             self._fail_if_overdue(request)
 
     def _is_worth_waiting(self, request: Request) -> bool:
-        """After a refusal, a stream waits for any daemon that could continue it, and others only for their store."""
+        """After a refusal, a request waits for a daemon that could continue it, has room for it, or has its store."""
         capable = find_capable(self.daemons.values(), request)
         if request.has_begun or any(one.is_ready for one in capable):  # the latter only lacks a poll
             return bool(capable)
+        if request.is_too_long:
+            return any(one.is_expected for one in capable)
         if request.demand.stored_id is None or set(request.refused_by.values()) != {HTTPStatus.NOT_FOUND}:
             return False
-        return any(one.status is not None and one.status.state is not ServerState.STOPPING for one in capable)
+        return any(
+            one.status.state is not ServerState.STOPPING if one.status else one.is_silent and one.is_expected
+            for one in capable
+        )
 
     def _fail_if_overdue(self, request: Request) -> None:
         is_brief = request.demand.kind is Kind.CONTROL and request.can_move

@@ -16,6 +16,9 @@ class Daemon:
     status: ServerStatus | None = None  # of the last poll
     last_status: ServerStatus | None = None  # of the last poll that had one
     is_reachable: bool = False  # also without a status, as while its front end restarts
+    is_silent: bool = False  # the last poll timed out, so it may still run
+    seen_at: float = 0.0  # when it last had a status, or was first polled
+    is_expected: bool = True  # that was within the hold timeout, so no request is refused for its absence
     polled: int = 0  # the number of the last poll
     in_flight: int = 0
     conversations: Counter[bytes] = field(default_factory=Counter)  # of the requests in flight
@@ -90,6 +93,8 @@ class Request:
     left: dict[Daemon, int] = field(default_factory=dict)  # with the last poll that had begun by then
     stalls: Counter[Daemon] = field(default_factory=Counter)  # since its last output
     refused_by: dict[Daemon, int] = field(default_factory=dict)  # with the status, or 0 for a replay that differs
+    refused_context: int = -1  # the longest of a daemon that has responded with 400
+    is_too_long: bool = False  # the last error names that as its cause
     losses: int = 0
     losses_in_a_row: int = 0  # without output or a passed trial in between
 

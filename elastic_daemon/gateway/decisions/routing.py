@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Collection, Sequence
-from http import HTTPStatus
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -24,18 +23,11 @@ def find_capable(daemons: Collection[Daemon], request: Request) -> list[Daemon]:
     elif request.demand.stored_id is None or not (capable := [one for one in known if known[one].stores_responses]):
         listed = [one for one in known if one.weight]
         capable = [one for one in listed if _can_begin(known[one], request)]
-        if not capable and not request.refused_by and all(one.polled for one in daemons):
+        if not (capable or request.refused_by or any(one.is_expected for one in daemons if one not in known)):
             with_model = [one for one in listed if request.demand.model in known[one].models]
             return with_model or listed  # it gets a daemon's own error
-    too_long_for = max(
-        (
-            one.last_status.max_model_len
-            for one, status in request.refused_by.items()
-            if status == HTTPStatus.BAD_REQUEST and one.last_status is not None
-        ),
-        default=-1,
-    )
-    return [one for one in capable if one not in request.refused_by and known[one].max_model_len > too_long_for]
+    untried = [one for one in capable if one not in request.refused_by]
+    return [one for one in untried if known[one].max_model_len > request.refused_context]
 
 
 def _can_begin(status: ServerStatus, request: Request) -> bool:
@@ -67,9 +59,9 @@ def choose_daemon(daemons: Sequence[Daemon], request: Request) -> Daemon:
     This is weighted rendezvous hashing, so a daemon that comes or goes moves only its own conversations.
     """
     daemons = [one for one in daemons if one.is_ready] or daemons
+    daemons = [one for one in daemons if one.weight] or daemons
     if len(daemons) == 1 or request.demand.kind is Kind.CONTROL:
         return daemons[0]
-    daemons = [one for one in daemons if one.weight] or daemons
     daemons = [one for one in daemons if one.status is not None and one.status.has_room] or daemons
     conversation = request.demand.conversation
     home = max(daemons, key=lambda one: _score(one, conversation))

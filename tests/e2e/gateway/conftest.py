@@ -1,3 +1,6 @@
+import contextlib
+import os
+
 import pytest
 
 from bench.lib.gateway import write_key
@@ -11,6 +14,16 @@ def start_daemon(directory, name, *flags, **options):
     return Cluster(
         directory / name, "--data-parallel-size", "2", "--gateway-key", str(key), *SERVE_FLAGS, *flags, **options
     )
+
+
+def signal_all(pids, number):
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+def processes_of(daemon):
+    return [daemon.process.pid, *daemon.descendants()]
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 import signal
 from functools import partial
 
@@ -11,7 +10,7 @@ import pytest
 from bench.lib.ports import find_free_ports
 from bench.lib.request_kinds import LONG_PROMPT
 from tests.e2e.cluster import run_streams
-from tests.e2e.gateway.conftest import start_daemon
+from tests.e2e.gateway.conftest import processes_of, signal_all, start_daemon
 from tests.e2e.gateway.sdk_load import KINDS, assert_same_responses, send_all
 from tests.e2e.metrics import metric_total
 from tests.e2e.service_manager import wait_until
@@ -28,16 +27,6 @@ AT_CHUNKS = 5 * sum(kind.streamed for kind in KINDS)
 @pytest.fixture(scope="module")
 def expected(daemon):
     return asyncio.run(send_all(daemon.url))
-
-
-def signal_all(pids, number):
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
-
-
-def processes_of(daemon):
-    return [daemon.process.pid, *daemon.descendants()]
 
 
 def assert_nothing_is_lost(gateway, expected, fault, reason):

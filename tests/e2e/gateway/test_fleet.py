@@ -1,6 +1,7 @@
 """Daemons that differ behind one gateway, and a rollout from one to another."""
 
 import shutil
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
@@ -9,7 +10,7 @@ import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.e2e.cluster import BUNDLED_COPY_FLAGS, PROMPTS, assert_same, expected_streams, log_records, run_streams
-from tests.e2e.gateway.conftest import start_daemon
+from tests.e2e.gateway.conftest import processes_of, signal_all, start_daemon
 from tests.support.checkpoints import damage_tensor
 from tests.support.gateway import Gateway
 from tests.support.lora_adapters import write_adapter
@@ -86,6 +87,29 @@ def test_conversations_stay_on_their_daemon(fleet):
     upstreams = {line["request_id"]: line.get("upstream") for line in log_records(gateway.log, "request")}
     homes = [{upstreams[one] for one in ids} for ids in conversations]
     assert all(len(home) == 1 for home in homes) and len(set().union(*homes)) == 2
+
+
+def test_a_long_prompt_waits_for_the_only_daemon_with_room(fleet):
+    a, _, gateway = fleet
+    signal_all(a.find_processes("front end"), signal.SIGKILL)
+    with connect(gateway) as client:
+        assert client.completions.create(model="tiny-moe", prompt="1 " * 300, max_tokens=2).choices
+
+
+def test_a_stream_with_a_finished_choice_moves_to_a_daemon_with_another_fingerprint(fleet, tmp_path, socket_dir):
+    file, new = tmp_path / "upstreams", fleet[0]
+    with start_daemon(socket_dir, "old", *ONE_RANK, "--fingerprint-mode=custom", "--fingerprint-value=old") as old:
+        file.write_text(f"{old.url}\n{new.url} weight=0")
+        with Gateway(tmp_path, "--upstreams", str(file)) as gateway, connect(gateway.wait_until_ready(2)) as client:
+            prompts, ends = ["add 5 + 2 =", "reverse aaaa ="], []
+            for chunk in client.completions.create(
+                model="tiny-moe", prompt=prompts, stop="7", max_tokens=600, stream=True, extra_body={"ignore_eos": True}
+            ):
+                if chunk.choices[0].finish_reason:
+                    ends.append(chunk.system_fingerprint)
+                    if len(ends) == 1:
+                        signal_all(processes_of(old), signal.SIGKILL)
+            assert ends == ["old", "old"] and gateway.count("requests_moved_total") == 1
 
 
 @pytest.mark.parametrize("change", ["weights", "adapter"])

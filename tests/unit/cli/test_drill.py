@@ -377,3 +377,7 @@ def test_prompts_are_distinct_counting_tasks() -> None:
     prompts = make_prompts(20)
     assert prompts[0] == "count 2 to 176 by 1 ="
     assert len(set(prompts)) == 20
+
+
+def test_a_drill_whose_streams_ran_on_another_daemon_fails() -> None:
+    assert not result(recoveries=({**SHRINK, "requests": dict.fromkeys(SHRINK["requests"], 0)},)).passed

@@ -150,7 +150,7 @@ class Simulation:
             server.poll = dispatcher.begin_poll(), self.now + POLL_TIMEOUT_S * (server.mode == "frozen")
         if server.poll is not None and self.now >= server.poll[1]:
             status = None if server.mode in ("dead", "frozen") else server.status(self.now)
-            dispatcher.on_poll(daemon, server.poll[0], status, status is not None)
+            dispatcher.on_poll(daemon, server.poll[0], status, status is not None, server.mode == "frozen")
             server.poll = None
             self.act()
 
@@ -167,6 +167,7 @@ class Simulation:
             if client.is_poison:
                 return self.enter(server, "dead")
             if (status := self.find_refusal(server, client)) is not None:
+                request.is_too_long = status == 400
                 return dispatcher.on_refused(request, status)
             link.position = len(client.tokens)
             if not client.tokens:
@@ -211,6 +212,16 @@ class Simulation:
             if self.find_refusal(server, client) is None and (server.weight or client.tokens)
         ]
 
+    def find_longer(self, request):
+        """Return the daemons with a longer context that the gateway has seen not long ago."""
+        return [
+            one
+            for one in self.dispatcher.daemons.values()
+            if one.weight and one.last_status and one not in request.refused_by and self.now - one.seen_at < HOLD_S
+            if one.last_status.max_model_len > request.refused_context
+            if request.demand.model in (None, *one.last_status.models)
+        ]
+
     def check_waiting(self, client):
         request = client.request
         if request.is_forgotten or request.losses_in_a_row >= 2 or not self.find_able(client):
@@ -239,6 +250,7 @@ class Simulation:
                     self.moves[action.reason] += 1
                 case Refuse():
                     assert not client.tokens and not self.find_able(client), "a daemon could have served it"
+                    assert not (request.is_too_long and self.find_longer(request)), "a daemon may come back for it"
                     client.ends.append("refused")
                 case Fail(loss=loss):
                     if loss is Loss.SUSPECT:

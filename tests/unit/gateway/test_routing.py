@@ -52,6 +52,11 @@ def note_that_only_the_last_turn_has(history, turn):
     return {"messages": [*history, say("user", f"open files at turn {turn}")] if turn else history}
 
 
+def tool_loop_with_such_a_note(history, turn):
+    calls = [say("assistant", None), say("tool", "a result")] * turn
+    return note_that_only_the_last_turn_has([history[0], *calls], turn)
+
+
 def summarized_history_with_a_key(history, turn):
     return {"messages": history[-1:], "prompt_cache_key": history[0]["content"]}
 
@@ -71,6 +76,7 @@ def growing_prompt(history, turn):
         rules_with_a_canned_answer,
         pruned_tool_results,
         note_that_only_the_last_turn_has,
+        tool_loop_with_such_a_note,
         summarized_history_with_a_key,
         growing_prompt,
     ],
@@ -152,3 +158,49 @@ def test_a_stored_response_is_sought_on_each_daemon_and_then_remembered():
     *actions, last = dispatcher.take_actions()
     assert [one.attempt.daemon.url for one in actions if isinstance(one, Open)] == ["a", "b"]
     assert last == Refuse(request) and route(dispatcher, stored_id="next") == "b"
+
+
+def test_control_routes_skip_a_drained_daemon():
+    make_dispatcher({"old": 0, "new": 1}).on_arrived(request := Request(Demand(Kind.CONTROL)))
+    assert request.attempt.daemon.url == "new"
+
+
+@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize("need", ["context", "store", "model"])
+def test_a_request_is_not_refused_while_its_only_daemon_is_expected_back(need, returns):
+    statuses = {
+        "a": {"stores_responses": True, "max_model_len": 10},
+        "b": {"stores_responses": True, "max_model_len": 20, "models": {"sql": ""}},
+    }
+    dispatcher = make_dispatcher({"a": 1, "b": 1}, **statuses)
+    away, status = dispatcher.daemons["b"], dispatcher.daemons["b"].status
+    if need == "model":
+        away.last_status = None  # the gateway has started since
+
+    def poll(now, status=None):
+        dispatcher.tick(now)
+        dispatcher.on_poll(away, dispatcher.begin_poll(), status, bool(status), is_silent=not status)
+        dispatcher.tick(now)
+
+    poll(10)
+    demand = Demand(Kind.GENERATION, "sql" if need == "model" else None, stored_id="id" if need == "store" else None)
+    dispatcher.on_arrived(request := Request(demand, is_too_long=need == "context"))
+    if need != "model":
+        dispatcher.on_refused(request, 400 if need == "context" else 404)
+    poll(80)
+    assert request in dispatcher.held
+    poll(95, status if returns else None)
+    if returns or need == "model":
+        assert request.attempt.daemon.url == "ab"[returns]
+    else:
+        assert dispatcher.take_actions()[-1] == Refuse(request)
+
+
+@pytest.mark.parametrize("status", [400, 404])
+def test_an_invalid_request_or_a_dead_store_is_refused_at_once(status):
+    stores = {"stores_responses": True}
+    dispatcher = make_dispatcher({"a": 1, "b": 1}, a=stores, b=stores | {"max_model_len": 20})
+    dispatcher.on_poll(dispatcher.daemons["b"], dispatcher.begin_poll(), None, False)
+    dispatcher.on_arrived(request := Request(Demand(Kind.GENERATION, stored_id="id")))
+    dispatcher.on_refused(request, status)
+    assert dispatcher.take_actions()[-1] == Refuse(request)
