@@ -60,7 +60,7 @@ def _restore_error(kind: type[Exception], args: tuple[Any, ...]) -> Exception:
     return kind.__new__(kind, *args)
 
 
-def encode_frame(*values: Any) -> memoryview:
+def encode_frame(*values: Any) -> bytes:
     """Return the pickles of `values`, after their total length."""
     frame = io.BytesIO()
     frame.seek(LENGTH.size)
@@ -69,4 +69,4 @@ def encode_frame(*values: Any) -> memoryview:
     length = LENGTH.pack(frame.tell() - LENGTH.size)
     frame.seek(0)
     frame.write(length)
-    return memoryview(frame.getvalue())  # no copy. With `getbuffer`, the garbage collector may print a BufferError
+    return frame.getvalue()  # no copy. A view from `getbuffer` in a reference cycle crashes Python 3.12's collector

@@ -83,7 +83,7 @@ class _Sandbox:
             return True
         return False
 
-    async def run(self, frame: memoryview) -> tuple[Outcome, bool]:
+    async def run(self, frame: bytes) -> tuple[Outcome, bool]:
         """Return the outcome, and whether the sandbox takes another job. Raise ConnectionError if it exits."""
         if self._process is None:
             if (pid := await self.receive_number()) is None:
@@ -197,7 +197,7 @@ class SandboxPool:
             self._attempts[ticket_to_end][1].reschedule(0.0)
         self._start_jobs()
 
-    async def _attempt(self, ticket: Ticket, frame: memoryview, limits: SandboxLimits) -> Outcome | None:
+    async def _attempt(self, ticket: Ticket, frame: bytes, limits: SandboxLimits) -> Outcome | None:
         """Return None if the job had to give way."""
         sandbox, is_reusable = self._acquire(ticket.activity), False
         try:

@@ -47,6 +47,8 @@ def import_engine(*, gpuless: bool = False) -> None:
     # These warn at every start if Triton or a GPU is missing. CPU ranks need neither, and vLLM reports both better.
     for name in ("torch._library.triton", "torch.utils.cpp_extension", "torch.utils.flop_counter"):
         logging.getLogger(name).setLevel(logging.ERROR)
+    # vLLM 0.36 applies its log level only after the imports, and would call an absent torchcodec broken.
+    logging.getLogger("vllm.utils.import_utils").setLevel(logging.ERROR)
     check_version()  # first, because the imports below fail obscurely with another vLLM version
     if hidden := hide_broken_packages():
         hint = f"only multimodal models need them: see {MANUAL_URL}/docs/features/multimodal.md"
