@@ -180,7 +180,7 @@ class Cluster:
         def recovered() -> dict[str, Any] | None:
             (pid,) = self.find_processes("supervisor") or (old_pid,)
             health = self.health()
-            done = health["last_recovery"]["epoch"] == health["epoch"]
+            done = (health["last_recovery"] or {}).get("epoch") == health["epoch"]
             return health if pid != old_pid and health["status"] in ("ok", "degraded") and done else None
 
         return self.wait_for(recovered, 30)

@@ -8,7 +8,7 @@ import pytest
 
 from elastic_daemon.wire.corruption_fault import Corruption
 from tests.chaos.integrity.corruption import corrupt, corruptible_cluster, wait_for_finding
-from tests.e2e.cluster import PROMPTS, Trigger, expected_streams, stream
+from tests.e2e.cluster import PROMPTS, Trigger, expected_streams, run_streams, stream
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
@@ -26,6 +26,7 @@ def test_unsent_answers_are_generated_again_and_wrong_streams_end_with_an_error(
     def damage_and_check():
         """A drain begins with a whole check, which finds the damage before the responses end."""
         corrupt(cluster, 1, Corruption("finite"))
+        run_streams(cluster, prompts[:1], 20)  # meanwhile, the others get as many tokens from the damaged experts
         httpx.post(f"{cluster.url}/ranks/1/drain", json={"wait": False}, timeout=60).raise_for_status()
 
     async def run():
