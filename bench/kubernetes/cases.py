@@ -11,6 +11,11 @@ from bench.kubernetes.cluster import AutoscaledRelease, Failure, Release, Replic
 SHARED_SERVICE = "llm"
 OBSERVE_S = 30
 """How long to watch for something that must not happen. Several times the Lease's duration."""
+KILL_RANKS = """import contextlib, psutil
+for process in psutil.process_iter():
+    with contextlib.suppress(psutil.Error):
+        if " ".join(process.cmdline()).startswith("elastic-daemon: rank"):
+            process.kill()"""
 
 
 @dataclass(frozen=True)
@@ -69,6 +74,7 @@ def lose_replica(release: Release, _: str) -> None:
 def lose_gpus_of_replica(release: Release, _: str) -> None:
     pod = release.pods()[0]
     release.cluster.kubectl("exec", pod.name, "--", "elastic-watchdog", "simulate", "lose", "--gpu=all", "--event")
+    release.cluster.kubectl("exec", pod.name, "--", "python", "-c", KILL_RANKS)  # the last one outlives a simulated GPU
     wait_for(f"{pod.name} to stop being ready", lambda: pod not in release.pods())
     time.sleep(OBSERVE_S)
     release.cluster.kubectl("delete", "pod", pod.name, "--ignore-not-found")
