@@ -68,7 +68,7 @@ class DigestCache:
     def _store(self, path: str, file: WeightFile) -> None:
         with (
             contextlib.suppress(OSError),  # then the file is read again
-            tempfile.NamedTemporaryFile(dir=self._directory, delete_on_close=False) as temporary,
+            tempfile.NamedTemporaryFile(prefix="weights-", dir=self._directory, delete_on_close=False) as temporary,
         ):
             temporary.write(msgspec.msgpack.encode(file))
             temporary.close()

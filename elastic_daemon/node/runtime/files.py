@@ -30,7 +30,9 @@ FALLBACK_TEMP_DIR: Final = "elastic-daemon-tmp"
 """Likewise, a temporary directory for systems without a writable one."""
 
 SUBDIR_PATTERNS: Final[Mapping[str, re.Pattern[str]]] = {
-    "scratch": re.compile(r"fence|store|kv-pool|state-dir|torch-\d+|lifeline-\d+(-\d+)?|references-[\d.-]+"),
+    "scratch": re.compile(
+        r"fence|store|kv-pool|state-dir|torch-\d+|lifeline-\d+(-\d+)?|references-[\d.-]+|weights-\w+"
+    ),
     "experts": re.compile(r"\d+-\d+\.expert|\.rank-\d+(-\d+)?\.tmp"),
 }
 """The names of the files that a daemon creates in each subdirectory."""

@@ -9,6 +9,7 @@ import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL
 from tests.e2e.cluster import Cluster, assert_correct_output
+from tests.support.checkpoints import damage_tensor
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
@@ -54,12 +55,11 @@ def test_rank_does_not_rejoin_with_a_replaced_checkpoint(cluster: PipedCluster) 
     weights = cluster.model / "model.safetensors"
     loaded = weights.rename(weights.with_name("loaded"))
     shutil.copy(loaded, weights)
-    before = cluster.rank_starts()
+    damage_tensor(weights, "model.norm.weight")
     cluster.lose_one()
-    cluster.wait_for(lambda: cluster.rank_starts() > before + 1, 60)
+    (event,) = cluster.wait_for(lambda: cluster.events("weights_differ")[:1], 60)
     assert len(cluster.active()) == RANKS - 1
-    reason = cluster.health()["reason"]
-    assert weights.name in reason and "touch -c -d" in reason, "the file, and the command that restores its date"
+    assert "model.norm.weight" in event["reason"]
     loaded.rename(weights)
     cluster.wait_until_restored()
     assert_correct_output(cluster)
