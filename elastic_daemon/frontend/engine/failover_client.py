@@ -189,7 +189,7 @@ class ElasticClient(ZmqEngineClient):
             if params is None or params.output_kind == RequestOutputKind.FINAL_ONLY:
                 self.ledger.remove(entry.request_id)
                 continue
-            # Equal tokens say nothing about a choice that has ended, or about logprobs.
+            # Token-identical output says nothing about a choice that has ended, or about logprobs.
             has_ended_choice = get_group(params) is not None and to_response_id(_get_external_id(entry)) in ended
             has_logprobs = params.num_logprobs is not None or wants_prompt_logprobs(params)
             if (distrust.roll_back(entry, since) and has_logprobs) or has_ended_choice:

@@ -139,8 +139,8 @@ class TunnelMiddleware:
             stalled_s = self._client.stalled_s
             for tunnel in self._tunnels:
                 progress = Progress(tunnel.get_state(), stalled_s, tunnel.is_distrusted)
-                is_news = progress.state is not ServerState.READY or progress.is_distrusted != tunnel.was_distrusted
-                if (tunnel.is_idle or is_news) and not tunnel.is_sending_state:
+                must_report = progress.state is not ServerState.READY or progress.is_distrusted != tunnel.was_distrusted
+                if (tunnel.is_idle or must_report) and not tunnel.is_sending_state:
                     tunnel.is_sending_state, tunnel.was_distrusted = True, progress.is_distrusted
                     self._tasks.spawn(tunnel.send_progress(progress))  # it blocks while that client does not read
                 tunnel.is_idle = True

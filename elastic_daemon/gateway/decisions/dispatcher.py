@@ -80,7 +80,7 @@ class Dispatcher:
     def tick(self, now: float) -> None:
         self.now = now
         for request in self._trials.find_passed(now):
-            self._trials.acquit(request)
+            self._trials.clear_suspicion(request)
         for request in tuple(self._requests):
             if request.attempt is None:
                 self._place(request)
@@ -128,7 +128,7 @@ class Dispatcher:
             request.fallback = None
             self._release(request, fallback)
             self._actions.append(Moved(request, fallback.daemon, fallback.leaves_for))
-        if self._trials.acquit(request):
+        if self._trials.clear_suspicion(request):
             self._place_held()
 
     def on_broken(self, request: Request, *, was_sent: bool = True) -> None:
@@ -158,7 +158,7 @@ class Dispatcher:
             self._close(request)
         self._requests.pop(request, None)
         self.held.pop(request, None)
-        if self._trials.acquit(request):
+        if self._trials.clear_suspicion(request):
             self._place_held()
 
     def shut_down(self) -> None:

@@ -46,7 +46,7 @@ class Trials:
             self._suspects.add(request)
         return self._alone is request or request.losses >= MAX_LOSSES
 
-    def acquit(self, request: Request) -> bool:
+    def clear_suspicion(self, request: Request) -> bool:
         """Return True if that may give another suspect its turn."""
         request.losses_in_a_row = 0
         if request not in self._suspects:

@@ -91,16 +91,20 @@ async def test_a_stream_leaves_a_silent_daemon(tmp_path):
         assert await count(gateway, "requests_moved_total", reason="silent") == 1
 
 
+async def begin_rollout(gateway, attempt, old, new):
+    new.state = ServerState.READY
+    await asyncio.to_thread(gateway.wait_until_ready, 2)
+    old.state = ServerState.STOPPING
+    await attempt.send(Frame.STATE, Progress(old.state).encode())
+
+
 @pytest.mark.parametrize(("weights", "moves"), [("w", True), ("other", False)])
 async def test_a_stopping_daemon_hands_over_only_to_the_same_weights(tmp_path, weights, moves):
     old, new = ScriptedDaemon(), ScriptedDaemon(weights)
     new.state = ServerState.UNAVAILABLE
     async with serving(tmp_path, [old, new]) as (gateway, client):
         attempt, lines = await open_stream(client, old)
-        new.state = ServerState.READY
-        await asyncio.to_thread(gateway.wait_until_ready, 2)
-        old.state = ServerState.STOPPING
-        await attempt.send(Frame.STATE, bytes([old.state]))
+        await begin_rollout(gateway, attempt, old, new)
         await finish(await new.accept() if moves else attempt, lines)
         assert await count(gateway, "requests_moved_total", reason="stopping") == moves
 
@@ -110,10 +114,7 @@ async def test_a_stream_stays_on_a_stopping_daemon_if_the_replay_differs(tmp_pat
     new.state = ServerState.UNAVAILABLE
     async with serving(tmp_path, [old, new]) as (gateway, client):
         attempt, lines = await open_stream(client, old)
-        new.state = ServerState.READY
-        await asyncio.to_thread(gateway.wait_until_ready, 2)
-        old.state = ServerState.STOPPING
-        await attempt.send(Frame.STATE, Progress(old.state).encode())
+        await begin_rollout(gateway, attempt, old, new)
         other = await new.attempts.get()
         await attempt.emit("meanwhile")
         other.journal = b"data: 2\n\n"
