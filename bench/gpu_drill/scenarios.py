@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import signal
 import time
 from collections import Counter
@@ -16,12 +17,11 @@ from bench.gpu_drill.session import DaemonSession
 from bench.gpu_drill.token_diff import TokenChange
 from bench.lib import nvml
 from bench.lib.cli import log_progress
-from bench.lib.deployment import DaemonUnderLoad, get_master_pid
-from bench.lib.group_changes import MARGIN_AFTER_S, ChangeKind, measure_impact, rank_rejoined
+from bench.lib.deployment import DaemonUnderLoad, clock_offset_s, find_process, get_master_pid
+from bench.lib.group_changes import MARGIN_AFTER_S, ChangeKind, Event, measure_impact, rank_rejoined
 from bench.lib.load_generator import Window
 from bench.lib.report import at_least, at_most, exactly
 from bench.straggler import run_straggler_trial
-from bench.supervisor_restart import kill_supervisor
 from elastic_daemon.errors import ElasticError
 from watchdog.errors import NotRunning
 from watchdog.status import read_status
@@ -191,10 +191,24 @@ async def run_scale(session: DaemonSession, result: PartResult, trials: int) -> 
     result.bars.append(at_most("pause at join, s", MAX_JOIN_PAUSE_S, result.summarize_timings()["join_pause"]))
 
 
+def is_failover_complete(events: Sequence[Event]) -> bool:
+    names = [event["event"] for event in events]
+    return "supervisor_replaced" in names and "recovery_done" in names[names.index("supervisor_replaced") :]
+
+
+async def _kill_supervisor(deployment: DaemonUnderLoad) -> Window:
+    """Kill the supervisor and return the window until the group serves under the next one."""
+    mark, offset_s, killed_at = deployment.feed.mark(), clock_offset_s(), time.monotonic()
+    os.kill(find_process(deployment.daemon, "supervisor"), signal.SIGKILL)
+    await deployment.feed.wait_for("supervisor failover", mark, is_failover_complete)
+    done = [event["time"] for event in deployment.feed.since(mark) if event["event"] == "recovery_done"]
+    return Window(killed_at, done[-1] + offset_s)
+
+
 async def run_supervisor(session: DaemonSession, result: PartResult, trials: int) -> None:
     async with checked_load(session, result) as deployment:
         for _ in range(trials):
-            window = await kill_supervisor(deployment)
+            window = await _kill_supervisor(deployment)
             await asyncio.sleep(IDLE_S)
             pause_s = deployment.load.timeline.max_gap(Window(window.since, window.until + MARGIN_AFTER_S))
             result.trials.append({"took_s": window.seconds, "whole_pause_s": pause_s})

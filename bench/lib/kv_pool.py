@@ -1,4 +1,4 @@
-"""What the benchmarks of the KV pool share: a model for long contexts, prompts, and the pool's metrics."""
+"""Helpers for exercising the KV pool: a model for long contexts, prompts, and the pool's metrics."""
 
 import contextlib
 import json

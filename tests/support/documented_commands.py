@@ -134,7 +134,6 @@ BENCH_SMOKE_ARGS = {
     "bench.recovery_plot": ("--help",),
     "bench.chat": ("--help",),
     "bench.gpu_report": ("--help",),  # tests/unit/bench/test_gpu_report.py runs its steps
-    "bench.survivor": ("--help",),  # tests/contract/rank/experts/test_loader_calls.py runs it
     "bench.accuracy": ("--help",),
     "bench.detection": ("--help",),
     "bench.steady": ("--help",),
@@ -146,16 +145,11 @@ BENCH_SMOKE_ARGS = {
     "bench.chaos": ("--help",),
     "bench.parameters": ("--help",),
     "bench.straggler": ("--help",),
-    "bench.frontend_restart": ("--help",),
     "bench.gateway": ("--help",),
     "bench.request_cost": ("--help",),
-    "bench.supervisor_restart": ("--help",),
     "bench.tensor_parallel": ("--help",),
     "bench.long_contexts": ("--help",),
-    "bench.autoscale": ("--help",),
     "bench.kv_pool": ("--help",),
-    "bench.kv_pool_cost": ("--help",),
-    "bench.integrity_cost": ("--help",),
     "bench.routing": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # writes gigabytes

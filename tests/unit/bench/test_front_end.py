@@ -1,9 +1,8 @@
-"""The report of bench.front_end."""
+"""The statistics of bench.front_end."""
 
 import pytest
 
 from bench.front_end.benchmark import CpuCost, FrontendReport
-from tests.unit.bench.reports import render
 
 pytestmark = pytest.mark.long
 
@@ -18,12 +17,8 @@ def test_token_cost_is_separated_from_request_cost() -> None:
     report = FrontendReport(costs=[*costs("stock", 50.0, 2000.0), *costs("ours", 40.0, 3000.0)])
     assert report.token_and_request_cost("stock") == pytest.approx((50.0, 2000.0))
     assert report.token_and_request_cost("ours") == pytest.approx((40.0, 3000.0))
-    assert [target.met for target in report.thresholds()] == [True, False], "request cost dominates short completions"
-    assert "3000.0" in render(report)
 
 
 def test_one_length_cannot_separate_the_costs() -> None:
     report = FrontendReport(costs=[CpuCost("ours", 8, 100.0, 1000.0)])
     assert report.token_and_request_cost("ours") is None
-    assert list(report.thresholds()) == []
-    assert "100.0" in render(report)

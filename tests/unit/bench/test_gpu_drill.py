@@ -235,3 +235,16 @@ def test_invalid_arguments(argv: list[str]) -> None:
     with pytest.raises(SystemExit) as exit_info:
         benchmark.main(argv)
     assert exit_info.value.code == 2
+
+
+@pytest.mark.parametrize(
+    ("names", "complete"),
+    [
+        ([], False),
+        (["recovery_done"], False),
+        (["recovery_done", "supervisor_replaced"], False),
+        (["supervisor_replaced", "recovery_started", "recovery_done"], True),
+    ],
+)
+def test_failover_completes_with_the_next_recovery(names: list[str], complete: bool) -> None:
+    assert scenarios.is_failover_complete([{"event": name} for name in names]) is complete

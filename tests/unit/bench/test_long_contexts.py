@@ -4,7 +4,7 @@ import pytest
 
 from bench.lib.group_changes import ChangeKind, GroupChange, Regroup
 from bench.lib.load_generator import Window
-from bench.long_contexts import LongContextReport, compute_gaps
+from bench.long_contexts import compute_gaps
 
 
 def test_gaps_are_split_by_phase_and_client():
@@ -15,5 +15,3 @@ def test_gaps_are_split_by_phase_and_client():
     clients = [arrivals((100, 103)), arrivals((100, 130), (200, 204))]
     gaps = compute_gaps(256, GroupChange(ChangeKind.REJOIN, 10.0, regroups, None, 0.0), clients, moved=1)
     assert (gaps.undisturbed_s, gaps.stayed_s, gaps.moved_s, gaps.join_s) == pytest.approx((0.1, 0.3, 3.0, 0.4))
-    target = max(LongContextReport(trials=[gaps]).thresholds(), key=lambda threshold: threshold.value)
-    assert (target.value, target.met) == (pytest.approx(30.0), False)

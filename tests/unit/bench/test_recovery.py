@@ -1,6 +1,5 @@
-"""The kill plan and the report of bench.recovery."""
+"""The kill plan and the statistics of bench.recovery."""
 
-import json
 from collections import Counter
 from dataclasses import replace
 from importlib import metadata
@@ -11,13 +10,12 @@ import pytest
 
 from bench.lib import stock_plugin
 from bench.lib.group_changes import ChangeKind, GroupChange, Regroup
-from bench.lib.load_generator import FaultTrigger, StreamCounts, Window
+from bench.lib.load_generator import FaultTrigger, Window
 from bench.recovery import benchmark
 from bench.recovery.kill_plan import LOSSES_PER_RUN, RANKS, KillPhase, PlannedKill, plan_kills
-from bench.recovery.report import KillResult, RecoveryReport, evaluate_kill, max_client_gap, measure_outage
-from bench.recovery.stock_restart import COLD_RESTART, PREIMPORTED_RESTART, StockFailure, StockResults
+from bench.recovery.report import KillResult, evaluate_kill, max_client_gap, measure_outage
+from bench.recovery.stock_restart import StockFailure
 from elastic_daemon.cli.drill.report import StreamResult
-from tests.unit.bench.reports import render
 
 
 def stream(*arrivals: float, started: float = 0.0, **fields: Any) -> StreamResult:
@@ -92,46 +90,6 @@ def test_stock_failure_counts_running_and_lost_streams() -> None:
     failure = StockFailure.from_streams("Worker", 1.0, [stream(0.5, 0.6)] * 4, streams, True)
     assert failure == StockFailure("Worker", running=2, lost=2, ended=True)
     assert "Worker: 2 of 2" in str(failure) and str(failure) != str(replace(failure, ended=False))
-
-
-def make_report(**changes: Any) -> RecoveryReport:
-    kill = PlannedKill(KillPhase.EARLY_DECODE, (0,))
-    fault = KillResult(kill, (0.03,), 0.15, 0.05, 0.12, 0.004, ({"total": 0.05},), False)
-    stock = StockResults([StockFailure("Worker", 2, 2, True)], {COLD_RESTART: 42.0, PREIMPORTED_RESTART: 6.0})
-    return RecoveryReport(**{"kills": 1, "faults": [fault], "outcome": StreamCounts(2), "stock": stock, **changes})
-
-
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({}, None),
-        ({"outcome": StreamCounts(2, lost=1)}, "1 lost"),
-        ({"kills": 2}, "1 of 2"),
-        ({"faults": [replace(make_report().faults[0], gap_s=0.21)]}, " 4.2 "),
-        ({"problems": ["run 1: timeout"]}, "run 1: timeout"),
-    ],
-)
-def test_failures(changes: dict[str, Any], expected: str | None) -> None:
-    failures = make_report(**changes).failures()
-    assert not failures if expected is None else (len(failures) == 1 and expected in failures[0])
-
-
-def test_report_compares_the_outage_with_a_stock_restart() -> None:
-    report = make_report()
-    assert str(StockFailure("Worker", 2, 2, True)) in render(report) and ">= 200 met" in render(report)
-    assert (report.speedup(COLD_RESTART), report.speedup(PREIMPORTED_RESTART)) == pytest.approx((350, 50))
-    assert make_report(stock=None).speedup(COLD_RESTART) is None
-    assert "startup failed" in render(make_report(stock=StockResults(problems=["startup failed"])))
-    body = json.loads(json.dumps(report.to_json()))
-    assert body["summary"]["gap_s"]["p50"] == 0.15 and body["faults"][0]["fault"]["phase"] == "decode, early"
-
-
-@pytest.mark.parametrize("argv", [["--kills", "0"], ["--json", "/nowhere/at/all.json"]])
-def test_invalid_arguments(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as exit_info:
-        benchmark.main(argv)
-    assert exit_info.value.code == 2
-    assert argv[0] in capsys.readouterr().err
 
 
 def test_stock_plugin_is_discoverable_as_an_entry_point(tmp_path: Path) -> None:

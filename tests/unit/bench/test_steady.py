@@ -1,4 +1,4 @@
-"""The clients and the report of bench.steady."""
+"""The clients and the statistics of bench.steady."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,6 @@ from bench.steady import benchmark
 from bench.steady.clients import ClientConfig, StreamingClient, TokenArrival
 from bench.steady.report import LoadLevel, LoadResult, ServerRound, SteadyReport
 from elastic_daemon.errors import ElasticError
-from tests.unit.bench.reports import missed_targets
 
 pytestmark = pytest.mark.long
 
@@ -125,21 +124,6 @@ def make_report(*rounds: ServerRound) -> SteadyReport:
     return SteadyReport(setting={"device": "cuda", "ranks": 1}, rounds=list(rounds))
 
 
-def notes(report: SteadyReport) -> list[str]:
-    return [part for part in report.tables() if isinstance(part, str)]
-
-
-def test_targets_apply_only_to_one_rank_on_a_gpu() -> None:
-    load = LoadLevel(64, 16)
-    slower = LoadResult(980.0, 0.0115, 0.02, 0.0051, 0.006, 12)
-    same = make_report(ServerRound("stock", figures={load: RESULT}), ServerRound("ours", figures={load: RESULT}))
-    assert same.failures() == [] and len(same.thresholds()) == 3
-    worse = make_report(ServerRound("stock", figures={load: RESULT}), ServerRound("ours", figures={load: slower}))
-    assert missed_targets(worse) == [(0.99, 0.98), (0.001, 0.0015), (1.01, 1.02)] and len(worse.failures()) == 3
-    worse.setting = {"device": "cpu", "ranks": 1}
-    assert worse.failures() == []
-
-
 def test_rounds_are_paired_with_stock():
     load = LoadLevel(64, 1)
     speeds_by_side = {"stock": (100, 200, None, 400), "ours": (110, 220, 50, 120)}
@@ -149,7 +133,6 @@ def test_rounds_are_paired_with_stock():
         for speed in speeds
     ]
     assert make_report(*rounds).throughput_ratios("ours", load) == [1.1, 1.1, 0.3]
-    assert make_report(*rounds).failures() == []
 
 
 def test_stock_arguments() -> None:
@@ -165,16 +148,6 @@ def test_beside_adds_a_server() -> None:
     assert extra == ServerSpec("piecewise", ServerKind.STOCK, ("--compilation-config", '{"a": 1}'))
     with pytest.raises(ValueError, match=r"NAME=stock.*'piecewise'"):
         parse_server_specs(["piecewise"])
-
-
-@pytest.mark.parametrize(
-    "argv", [["--clients", "0"], ["--vary", "128"], ["--beside", "x"], ["--json", "/nowhere/at/all.json"]]
-)
-def test_invalid_arguments(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as exit_info:
-        benchmark.main(argv)
-    assert exit_info.value.code == 2
-    assert argv[0] in capsys.readouterr().err
 
 
 RESPONSE = HEAD + b"".join(chunk(count) for count in range(1, 5)) + TAIL

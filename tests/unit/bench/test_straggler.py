@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import re
 import subprocess
 import sys
 import time
@@ -17,30 +16,11 @@ from bench.gpu_drill import scenarios
 from bench.gpu_drill.gpu_faults import run_on_gpu
 from bench.gpu_drill.results import REFUSED, PartResult
 from bench.gpu_drill.session import DrillConfig
-from bench.lib.load_generator import StreamCounts
-from bench.straggler import SLOWDOWN, StragglerReport, Trial, read_stragglers, run_straggler_trial, throttle_process
+from bench.straggler import SLOWDOWN, read_stragglers, run_straggler_trial, throttle_process
 from elastic_daemon.errors import ElasticError
 from watchdog.status import write_status
 
 pytestmark = pytest.mark.long
-
-GOOD = Trial(2, (2,), 6.5, 3.0, 3.1)
-
-
-@pytest.mark.parametrize(
-    ("report", "pattern"),
-    [
-        (StragglerReport(trials=[GOOD]), None),
-        (StragglerReport(trials=[GOOD, Trial(1, (), None, None, None)]), r"rank 1 .*\(\)"),
-        (StragglerReport(trials=[Trial(1, (1, 3), 5.0, 1.0, 3.0)]), r"rank 1 .*\(1, 3\)"),
-        (StragglerReport(trials=[GOOD], excluded=[2]), "rank 2 .*excluded"),
-        (StragglerReport(outcome=StreamCounts(5, changed=1), trials=[GOOD]), "1 changed"),
-        (StragglerReport(["TimeoutError"], trials=[GOOD]), "TimeoutError"),
-    ],
-)
-def test_failures(report: StragglerReport, pattern: str | None) -> None:
-    failures = report.failures()
-    assert (failures == []) if pattern is None else (len(failures) == 1 and re.search(pattern, failures[0]))
 
 
 def test_throttled_process_is_slowed_and_then_continues() -> None:

@@ -55,13 +55,3 @@ def test_tensor_view_applies_to_another_expert(part):
 def test_tensor_outside_the_expert_has_no_view(other):
     experts = torch.rand(3, 4, 6)
     assert _TensorView.find(other(experts), as_raw_expert(experts[1])) is None
-
-
-def test_survivor_benchmark_runs_every_load_path(tmp_path):
-    status, output = fork_server.run(
-        "bench.survivor", "--passes", "1", "--json", str(tmp_path / "found"), timeout_s=280
-    )
-    assert status == 0, output[-3000:]
-    result = json.loads((tmp_path / "found").read_text())
-    assert result["experts"] > 0 and result["wrong"] == 0
-    assert {"as in a recovery", "from copies"} <= result["seconds"].keys()

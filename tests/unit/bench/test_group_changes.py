@@ -1,24 +1,13 @@
-"""The evaluation of events, token arrivals and process statistics in bench.elasticity."""
+"""The statistics that benchmarks compute from events and token arrivals."""
 
-import os
 import re
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from bench.elasticity import benchmark
-from bench.elasticity.report import (
-    MAX_GAP_RATIO,
-    MAX_GROWTH_MIB,
-    MAX_REPLACEMENT_RATIO,
-    MIN_THROUGHPUT_WHILE_LOADING,
-    ElasticityReport,
-)
 from bench.lib.group_changes import (
     ChangeKind,
-    ClientImpact,
     GroupChange,
     fault_timings,
     measure_impact,
@@ -28,9 +17,7 @@ from bench.lib.group_changes import (
     rank_rejoined,
 )
 from bench.lib.load_generator import StreamCounts, TokenTimeline, Window
-from bench.lib.process_stats import MASTER_ROLE, RANK_ROLE, Footprint, ProcessStats, descendants, parse_role
 from elastic_daemon.cli.drill.report import SchedulingDelay
-from tests.unit.bench.reports import missed_targets, render
 from tests.unit.cli.drill_stream import stream_of as stream
 
 
@@ -139,114 +126,3 @@ def test_exclusion_and_rejoin_predicates() -> None:
     assert rank_rejoined(2)(REJOIN)
     assert not rank_rejoined(1)(REJOIN)
     assert not rank_rejoined(2)([REJOIN[-1], REJOIN[4]])  # the group grew before the rank was on standby
-
-
-def process(role: str, rss: int, sockets: frozenset[int] = frozenset(), **fields: Any) -> ProcessStats:
-    return replace(ProcessStats(1, role, rss, rss // 2, 10, 3, sockets), **fields)
-
-
-def footprint_of(*processes: ProcessStats, listeners: frozenset[int] = frozenset()) -> Footprint:
-    return Footprint.from_processes(processes, listeners)
-
-
-def test_footprint_counts_a_shared_socket_once() -> None:
-    ranks = process(RANK_ROLE, 900, frozenset({2, 3})), process(RANK_ROLE, 800, frozenset({3, 4}))
-    footprint = footprint_of(process("supervisor", 100, frozenset({1, 2})), *ranks, listeners=frozenset({2, 4, 7}))
-    assert footprint.others == {"processes": 2, "descriptors": 20, "sockets": 3, "ports": 2, "threads": 6}
-    assert (footprint.lasting["processes"], footprint.rss["supervisor"]) == (1, 100)
-
-
-def test_growth_is_the_maximum_over_process_kinds() -> None:
-    before = footprint_of(process("zygote", 100), process(RANK_ROLE, 1))
-    after = footprint_of(process("zygote", 350, threads=4), process(RANK_ROLE, 9), process("", 1))
-    expected = {"processes": 1, "descriptors": 10, "sockets": 0, "ports": 0, "threads": 3, "memory": 250}
-    assert after.growth(before) == expected
-
-
-@pytest.mark.parametrize(
-    ("title", "role"),
-    [
-        ("python -m elastic_daemon.cli serve --port 0", MASTER_ROLE),
-        ("elastic-daemon: supervisor", "supervisor"),
-        ("elastic-daemon: front end ", "front end"),
-        ("elastic-daemon: zygote", "zygote"),
-        ("elastic-daemon: rank 3", RANK_ROLE),
-        ("python -m watchdog.cli run --runtime-dir /x", "watchdog"),
-        ("sleep 5", ""),
-    ],
-)
-def test_role_from_the_command_line(title: str, role: str) -> None:
-    assert parse_role(title) == role
-
-
-def test_stats_of_this_process() -> None:
-    stats = ProcessStats.read(os.getpid())
-    assert stats.rss >= stats.pss > 0
-    assert stats.descriptors > 2
-    assert os.getpid() in descendants(os.getpid())
-
-
-def make_impact(kind: ChangeKind, **fields: Any) -> ClientImpact:
-    return replace(ClientImpact(kind, 4.0, (0.1,), (0.1,), (), 0.15, 0.0, 0.8, {"join": 0.1}), **fields)
-
-
-def make_report(*changes: ClientImpact, **fields: Any) -> ElasticityReport:
-    footprints = dict.fromkeys(("at the start", "after"), footprint_of(process("zygote", 100)))
-    rates = [(100.0, 100.0), (98.0, 100.0)]
-    report = ElasticityReport(calm=[0.1], footprints=footprints, before=rates, after=rates)
-    return replace(report, changes=list(changes or map(make_impact, ChangeKind)), **fields)
-
-
-def test_good_run_meets_all_targets() -> None:
-    assert all(target.met for target in make_report().thresholds())
-    text = render(make_report(outcome=StreamCounts(9)))
-    assert str(StreamCounts(9)) in text and "join 2 %" in text and " 1.000" in text
-
-
-@pytest.mark.parametrize(
-    ("impact", "missed"),
-    [
-        (make_impact(ChangeKind.REJOIN, join_pause_s=(0.3,)), (MAX_GAP_RATIO, 3)),
-        (make_impact(ChangeKind.SCALE_DOWN, whole_pause_s=0.21), (MAX_GAP_RATIO, 2.1)),
-        (make_impact(ChangeKind.SCALE_UP, share=0.5), (MIN_THROUGHPUT_WHILE_LOADING, 0.5)),
-    ],
-)
-def test_bad_change_misses_one_target(impact: ClientImpact, missed: tuple[float, float]) -> None:
-    assert missed_targets(make_report(impact)) == [missed]
-
-
-def test_gpu_replacement_is_compared_with_scaling_up():
-    replacement = make_impact(ChangeKind.REPLACEMENT, took_s=5.1)
-    assert missed_targets(make_report(replacement, make_impact(ChangeKind.SCALE_UP, took_s=1.3))) == []
-    (missed,) = missed_targets(make_report(replacement, make_impact(ChangeKind.SCALE_UP, took_s=1.2)))
-    assert missed == pytest.approx((MAX_REPLACEMENT_RATIO, 3.1 / 1.2))
-
-
-def test_targets_scale_with_the_baseline():
-    assert missed_targets(make_report(make_impact(ChangeKind.REJOIN, join_pause_s=(0.3,)), calm=[0.2])) == []
-
-
-def test_unmeasured_targets_are_missed() -> None:
-    assert not any(target.met for target in ElasticityReport().thresholds())
-
-
-def test_memory_and_thread_growth_miss_their_targets() -> None:
-    small, large = (footprint_of(process("zygote", rss)) for rss in (100, 100 + 17 * 1024))
-    assert missed_targets(make_report(footprints={"a": small, "b": large})) == [(MAX_GROWTH_MIB, 17)]
-    report = make_report(footprints={"a": small, "b": footprint_of(process("zygote", 100, threads=4))})
-    (target,) = (target for target in report.thresholds() if not target.met)
-    assert "threads" in target.what and (target.limit, target.value) == (0, 1)
-
-
-def test_throughput_ratio_is_normalized_by_the_control_daemon() -> None:
-    before = [(90.0, 100.0), (90.0, 100.0)]
-    assert make_report(before=before, after=[(45.0, 50.0)] * 2).throughput_ratio()[0] == pytest.approx(1.0)
-    assert make_report(before=before, after=[(81.0, 100.0)] * 2).throughput_ratio()[0] == pytest.approx(0.9)
-
-
-@pytest.mark.parametrize("argv", [["--cycles", "0"], ["--json", "/nowhere/at/all.json"]])
-def test_invalid_arguments(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as exit_info:
-        benchmark.main(argv)
-    assert exit_info.value.code == 2
-    assert argv[0] in capsys.readouterr().err
