@@ -37,7 +37,7 @@ serve: setup ## run the daemon (ARGS="...")
 quick: setup ## lint and run the fastest unit tests (1 minute)
 	@.venv/bin/python -m ruff check . && SIM_SCHEDULES=300 .venv/bin/python -m pytest tests/unit -q -n 2 --dist worksteal -m "not long and not slow" --hypothesis-profile=quick $(PYTEST_ARGS)
 
-test: setup ## run the static checks and the fast tests (10 minutes on 2 cores)
+test: setup ## run the static checks and the fast tests (17 minutes on 2 cores)
 	@bash scripts/test.sh --with-checks
 
 test-all: setup ## run the static checks and every test; required before a release
