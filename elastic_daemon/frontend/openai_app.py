@@ -8,7 +8,7 @@ import secrets
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Iterable, Set
 from functools import partial
 from http import HTTPStatus
 from types import SimpleNamespace
@@ -43,6 +43,7 @@ from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.load_metrics import CACHE_INFO_GAUGE
 from elastic_daemon.frontend.outputs.large_responses import offload_large_responses
 from elastic_daemon.frontend.request_errors import install_error_reporting
+from elastic_daemon.frontend.requests.admission import SharedRequestCounts
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.frontend.requests.validation import (
     install_request_checks,
@@ -88,11 +89,28 @@ def preload_frontend_modules() -> None:
             importlib.import_module(name)
 
 
+class _AdmissionCounters:
+    """vLLM's `AdmissionCounterBuffer`, by which `--max-num-queued-reqs` applies to all API servers together.
+
+    vLLM takes itself for the only API server, so it uses one slot: it writes its own count there, and reads the total.
+    """
+
+    def __init__(self, counts: SharedRequestCounts) -> None:
+        self._counts = counts
+
+    def __setitem__(self, _slot: int, requests: int) -> None:
+        self._counts.set_unfinished(requests)
+
+    def __getitem__(self, _slot: int) -> int:
+        return self._counts.total_unfinished()
+
+
 def make_llm(deployment: Deployment, client: BaseEngineClient) -> ResumableAsyncLLM:
     """Create vLLM's `AsyncLLM` with `client` in place of its own engine client."""
     # vLLM creates no stats logger unless info logging is enabled.
     request_logging.enable_info_logging(request_logging.get_requested_loggers(deployment.config))
     make_client = staticmethod(lambda **_: client)
+    counts = client.shared_counts
     with (
         patches.applied("frontend.engine_client", EngineCoreClient, make_async_mp_client=make_client),
         multimodal.processor_only_mm_cache(),
@@ -103,6 +121,7 @@ def make_llm(deployment: Deployment, client: BaseEngineClient) -> ResumableAsync
             log_stats=not deployment.args.disable_log_stats,
             usage_context=UsageContext.OPENAI_API_SERVER,
             log_requests=deployment.args.enable_log_requests,
+            client_addresses=None if counts is None else {"mp_admission_counters": _AdmissionCounters(counts)},
         )
     # Without its caches, vLLM identifies an image by this value and a counter. Ranks cache encoder outputs by that id
     # across all past and present API servers, so a collision would answer about another client's image.
@@ -110,15 +129,11 @@ def make_llm(deployment: Deployment, client: BaseEngineClient) -> ResumableAsync
     llm.input_processor.vllm_config = _config_with_max_ranks(deployment.config)
     runner_checks = () if VLLM.has_runner_v1 else (validate_runner_limits,)
     install_request_checks(llm.input_processor, (validate_transfer_params, *runner_checks))
-    if (counts := client.shared_counts) is not None:  # --max-num-queued-reqs applies to all API servers together
-        stats = SimpleNamespace(set_num_requests=counts.set_unfinished, get_num_requests=counts.total_unfinished)
-        for owner in (llm, llm.output_processor):
-            patches.apply("frontend.shared_admission", owner, admission_stats=stats)
     client.on_add_failed = lambda request_id: client.abort_nowait(
         llm.output_processor.abort_requests([request_id], internal=True)
     )
     client.on_rank_added = partial(_adopt_limits, llm)
-    patches.wrap("frontend.tracing_without_stats", llm.output_processor, do_tracing=_trace_only_with_stats)
+    VLLM.disable_tracing_without_stats(llm.output_processor)
     return llm
 
 
@@ -128,14 +143,6 @@ def _adopt_limits(llm: AsyncLLM, ready: dict[str, Any]) -> None:
     scheduler.max_num_seqs, scheduler.max_num_batched_tokens = ready["max_num_seqs"], ready["max_num_batched_tokens"]
     # A rank would never schedule an image that is larger than its encoder cache.
     processor.mm_encoder_cache_size = ready.get("encoder_cache_size", processor.mm_encoder_cache_size)
-
-
-def _trace_only_with_stats(trace: Callable[..., None]) -> Callable[..., None]:
-    def do_tracing(output: Any, state: Any, stats: Any) -> None:
-        if stats is not None:
-            trace(output, state, stats)
-
-    return do_tracing
 
 
 def _config_with_max_ranks(config: VllmConfig) -> VllmConfig:

@@ -15,6 +15,8 @@ class Patch:
     """A file below tests/ that exercises the patch."""
     remove_when: str = ""
     """May be empty if `until` is set: the patch then goes with that vLLM version."""
+    upstream: str = ""
+    """The library's issue or pull request about the problem, if one is known. It may be closed without a full fix."""
     gpu_test: str = ""
     """For a GPU-only patch whose `test` uses stand-ins: a test that runs it on a GPU."""
     since: str | None = None
@@ -65,6 +67,8 @@ _PROPOSER = "vllm.v1.spec_decode.llm_base_proposer:SpecDecodeBaseProposer"
 _V2 = "vllm.v1.worker.gpu"
 _SPECULATOR = f"{_V2}.spec_decode.speculator:DraftModelSpeculator"
 
+_GITHUB = "https://github.com/vllm-project/vllm"
+
 _FIXED = "vLLM fixes it"
 _CPU_INVARIANCE = "vLLM has a batch-invariant mode on CPU"
 _REPLAY_INVARIANCE = "vLLM's batch-invariant mode covers this case"
@@ -78,7 +82,8 @@ _PATCHES = (
           test="contract/patches/test_cpu_ep.py", remove_when="vLLM supports EPLB on CPU", device="cpu"),
     Patch("cpu.local_experts", f"{_MOE}.experts.cpu_moe:CPUUnquantizedExperts.apply",
           "The kernel ignores `expert_map`, so ids of remote experts would index past the local weights.",
-          test="contract/patches/test_cpu_ep.py", remove_when="vLLM supports expert parallelism on CPU", device="cpu"),
+          test="contract/patches/test_cpu_ep.py", remove_when="vLLM supports expert parallelism on CPU", device="cpu",
+          upstream=f"{_GITHUB}/issues/57837"),
     Patch("cpu.rotary", f"{_LAYERS}.rotary_embedding.base:RotaryEmbedding.forward_cpu",
           "For queries shaped [tokens, heads, size], as in MLA and LFM2, the kernel rotates only the first rows, and "
           "by the positions of other tokens.",
@@ -95,9 +100,6 @@ _PATCHES = (
           "Mamba-2 layers offer state checkpoints inside a step, which their CPU kernel cannot produce: a prompt "
           "longer than a block would crash the rank. Without the offer, vLLM ends the step at the block.",
           test="contract/patches/test_cpu_mamba.py", until="0.32", device="cpu"),
-    Patch("cpu.mamba_alignment", f"{_LAYERS}.mamba.mamba_mixer2:MambaMixer2.get_cache_checkpoint_alignment",
-          "As `cpu.mamba_cache_spec`, for vLLM 0.36, which the tests run on CPU.",
-          test="contract/patches/test_cpu_mamba.py", remove_when=_FIXED, since="0.36", device="cpu"),
     Patch("cpu.register_kernels_once", "vllm.platforms.interface:Platform.register_triton_kernel_overrides",
           "The function scans all modules. The zygote runs it once, so that ranks do not repeat it after their fork.",
           test="contract/rank/test_single_rank.py", remove_when="vLLM skips repeated calls", device="cpu"),
@@ -120,9 +122,9 @@ _PATCHES = (
           remove_when="all MoE kernels follow a change of the group"),
     Patch("moe.single_token", "vllm.model_executor.models.deepseek_v2:DeepseekV2DecoderLayer.forward",
           "Under sequence parallelism the layer tells a shard from a full batch by its row count. With one token these "
-          "are equal, so other TP ranks attend to padding (https://github.com/vllm-project/vllm/issues/50154). A "
-          "forward hook gathers the token.",
-          test="contract/rank/tensor_parallel/test_tp_ranks.py", until="0.32"),
+          "are equal, so other TP ranks attend to padding. A forward hook gathers the token.",
+          test="contract/rank/tensor_parallel/test_tp_ranks.py", until="0.32",
+          upstream=f"{_GITHUB}/issues/50154"),
 
     Patch("quantization.no_oai_triton",
           (f"{_MOE}.experts.gpt_oss_triton_kernels_moe:OAITritonExperts._supports_parallel_config",
@@ -161,7 +163,8 @@ _PATCHES = (
           test="contract/patches/test_batch_invariance.py", remove_when=_CPU_INVARIANCE, device="cpu"),
     Patch("invariance.exact_moe_sum", f"{_MOE}.experts.triton_moe:TritonExperts.moe_sum",
           "Each rank rounds the sum of its own experts, so results change with the placement. Sums stay in float64.",
-          test="gpu/test_exact_sums.py", remove_when=_REPLAY_INVARIANCE, device="cuda"),
+          test="gpu/test_exact_sums.py", remove_when=_REPLAY_INVARIANCE, device="cuda",
+          upstream=f"{_GITHUB}/issues/30321"),
     Patch("invariance.nccl_channels", "vllm.model_executor.determinism.batch_invariant:pin_nccl_env",
           "vLLM limits NCCL to one channel to fix the summation order, at a large cost in bandwidth. Exact sums do not "
           "depend on the order.",
@@ -179,7 +182,8 @@ _PATCHES = (
           (f"{_V2}.mm.encoder_runner:EncoderRunner.execute_mm_encoder",
            "vllm.multimodal.utils:_can_batch_mm_items"),
           "Multimodal encoders pad their batches and use convolutions, which have no batch-invariant kernels.",
-          test="contract/patches/test_invariant_encoders.py", remove_when=_REPLAY_INVARIANCE),
+          test="contract/patches/test_invariant_encoders.py", remove_when=_REPLAY_INVARIANCE,
+          upstream=f"{_GITHUB}/issues/27059"),
     Patch("invariance.encoder_v1", "vllm.v1.worker.gpu_model_runner:GPUModelRunner._execute_mm_encoder",
           "As `invariance.encoder`, for model runner V1.",
           test="chaos/features/test_multimodal.py", until="0.32"),
@@ -231,10 +235,12 @@ _PATCHES = (
     Patch("grammar.isolation", f"{_GRAMMARS}().executor",
           "All grammars wait for one small pool, even those of aborted requests, and a grammar's steps have no limit.",
           test="contract/rank/engine/test_grammar_isolation.py", after=("grammar.executors",),
-          remove_when="vLLM limits the cost of a request's grammar"),
+          remove_when="vLLM limits the cost of a request's grammar",
+          upstream=f"{_GITHUB}/issues/54003"),
     Patch("grammar.compile_threads", "xgrammar:GrammarCompiler",
           "vLLM compiles each grammar with 8 threads, which on a small node take the CPUs from the ranks' steps.",
-          test="contract/rank/engine/test_vocabulary.py", remove_when="vLLM has a setting for it"),
+          test="contract/rank/engine/test_vocabulary.py", remove_when="vLLM has a setting for it",
+          upstream=f"{_GITHUB}/pull/17737"),
     Patch("grammar.matcher_gil", "xgrammar.tvm_ffi_binding._ffi_api:GrammarMatcher.__init_handle_by_constructor__",
           "xgrammar holds the GIL while it builds a matcher. With thousands of tools, the rank would appear hung.",
           test="contract/frontend/test_grammar_trials.py", remove_when="xgrammar's constructors release the GIL"),
@@ -283,7 +289,8 @@ _PATCHES = (
           test="contract/patches/test_spec_decode.py",
           remove_when="the daemon captures the speculator's graphs in each epoch"),
     Patch("spec_decode.clamp_draft_tokens", f"{_SPECULATOR}.sample_draft",
-          "An aborted step can sample an id outside the vocabulary, and embedding it would destroy the CUDA context.",
+          "An aborted step can sample an id outside the vocabulary, and embedding it would destroy the CUDA context. "
+          "vLLM guards only its default, greedy drafting against NaN.",
           test="contract/patches/test_spec_decode.py", remove_when="vLLM samples valid ids from NaN logits"),
 
     Patch("cuda_graphs.manager", f"{_V2}.model_runner:ModelCudaGraphManager,dispatch_cg_and_sync_dp",
@@ -309,7 +316,8 @@ _PATCHES = (
           "FlashInfer calls it on import, which initializes CUDA in the zygote and breaks its forks. NVML answers "
           "instead.",
           test="contract/vllm_compat/test_devices.py", gpu_test="gpu/test_gpu_drill.py",
-          remove_when="no library initializes CUDA on import", device="cuda"),
+          remove_when="no library initializes CUDA on import", device="cuda",
+          upstream="https://github.com/flashinfer-ai/flashinfer/issues/4889"),
 
     Patch("gil.empty_cache", "torch.accelerator:empty_cache",
           "It holds the GIL while it waits for the GPU, and vLLM calls it right after a dispatch when its workspace "
@@ -325,7 +333,8 @@ _PATCHES = (
 
     Patch("nvml.vllm_handles", "vllm.third_party.pynvml:nvmlDeviceGetHandleByUUID,nvmlDeviceGetHandleByIndex",
           "vLLM opens GPUs that the process does not use, and fails if one is lost. A responding GPU stands in for it.",
-          test="contract/patches/test_lost_gpus.py", remove_when="vLLM opens only its own GPUs", device="cuda"),
+          test="contract/patches/test_lost_gpus.py", remove_when="vLLM opens only its own GPUs", device="cuda",
+          upstream=f"{_GITHUB}/pull/37210"),
     Patch("nvml.torch_devices", "torch.cuda:_raw_device_count_nvml,_raw_device_uuid_nvml",
           "With a lost GPU these fail, and torch falls back to CUDA, which the zygote's forks could then no longer "
           "use.",
@@ -352,7 +361,8 @@ _PATCHES = (
            "vllm.lora.layers.base:BaseLayerWithLoRA().punica_wrapper"),
           "The LM head's LoRA kernels know only the adapters of sampled tokens. For prompt logprobs they crash on CPU "
           "and use other requests' adapters on GPUs.",
-          test="chaos/features/test_lora.py", remove_when=_FIXED),
+          test="chaos/features/test_lora.py", remove_when=_FIXED,
+          upstream=f"{_GITHUB}/issues/51594"),
     Patch("lora.allow_prompt_logprobs", "vllm.config:LoRAConfig.validate_prompt_logprobs",
           "vLLM rejects prompt logprobs once the LM head has adapters. `lora.prompt_logprobs` makes them work.",
           test="contract/patches/test_config.py", remove_when="`lora.prompt_logprobs` is removed", since="0.36"),
@@ -410,15 +420,6 @@ _PATCHES = (
     Patch("frontend.request_checks", "vllm.v1.engine.input_processor:InputProcessor.assign_request_id",
           "Rejects requests that would crash a rank before any state is kept for them, and keeps request ids unique.",
           test="contract/frontend/test_failing_requests.py", remove_when="vLLM has a hook for request validation"),
-    Patch("frontend.shared_admission",
-          ("vllm.v1.engine.async_llm:AsyncLLM().admission_stats",
-           "vllm.v1.engine.output_processor:OutputProcessor().admission_stats"),
-          "`--max-num-queued-reqs` must count the requests of all API servers, which the daemon starts itself.",
-          test="e2e/api/test_api_servers.py", remove_when="`AsyncLLM` accepts a counter"),
-    Patch("frontend.tracing_without_stats", "vllm.v1.engine.output_processor:OutputProcessor.do_tracing",
-          "With tracing and `--disable-log-stats`, vLLM 0.32's output handler crashes on the missing statistics.",
-          test="contract/frontend/test_failing_requests.py",
-          remove_when="all supported versions handle missing statistics"),
     Patch("frontend.sandboxed_rendering",
           ("vllm.renderers.online_renderer:OnlineRenderer.render_chat,render_completion,render_responses,"
            "preprocess_chat,preprocess_completion",
@@ -429,7 +430,8 @@ _PATCHES = (
           ("vllm.v1.engine.async_llm:AsyncLLM.generate",
            "vllm.v1.engine.input_processor:InputProcessor().structured_outputs_config"),
           "vLLM validates a grammar in the API server, once per prompt. A schema can stall or crash it.",
-          test="e2e/api/test_grammars.py", remove_when="vLLM validates grammars in separate processes"),
+          test="e2e/api/test_grammars.py", remove_when="vLLM validates grammars in separate processes",
+          upstream=f"{_GITHUB}/issues/14151"),
     Patch("frontend.deferred_tags", "vllm.entrypoints.generate.base.protocol:validate_structural_tag_payload",
           "vLLM's request models parse a structural tag with xgrammar, in the API server and without a cache.",
           test="e2e/api/test_grammars.py", remove_when="vLLM validates grammars in separate processes"),
@@ -439,10 +441,12 @@ _PATCHES = (
           test="e2e/api/test_grammars.py", remove_when="vLLM renders in separate processes"),
     Patch("frontend.ignored_uuids", "vllm.renderers.base:BaseRenderer._process_mm_uuids",
           "vLLM keys its caches by a client's `uuid` alone, so a reused one gives a client another's image.",
-          test="chaos/features/test_multimodal.py", remove_when="vLLM has an option for it"),
+          test="chaos/features/test_multimodal.py", remove_when="vLLM has an option for it",
+          upstream=f"{_GITHUB}/issues/55547"),
     Patch("frontend.public_media_urls", "vllm.connections:HTTPConnection.get_async_client",
           "vLLM downloads media from any address, including internal services, and follows redirects to them.",
-          test="contract/frontend/test_media_urls.py", remove_when="vLLM refuses non-public addresses"),
+          test="contract/frontend/test_media_urls.py", remove_when="vLLM refuses non-public addresses",
+          upstream=f"{_GITHUB}/issues/57157"),
     Patch("frontend.cut_long_text", "vllm.renderers.params:TokenizeParams._text_len_check",
           "vLLM tokenizes megabytes of text that it then truncates or rejects, and fails on half a surrogate pair.",
           test="contract/frontend/test_long_text.py", remove_when=_FIXED),
@@ -479,10 +483,12 @@ _PATCHES = (
           test="contract/frontend/test_large_outputs.py", remove_when=_FIXED),
     Patch("frontend.short_errors", "vllm.entrypoints.serve.exception_handling.error_response:sanitize_message",
           "An error message can quote a client's whole body, and cleaning it then stalls all clients for seconds.",
-          test="contract/frontend/test_request_errors.py", remove_when=_FIXED),
+          test="contract/frontend/test_request_errors.py", remove_when=_FIXED,
+          upstream=f"{_GITHUB}/pull/52120"),
     Patch("frontend.responses_errors", "vllm.entrypoints.openai.responses.serving:OpenAIServingResponses.__class__",
           "When a request fails, a /v1/responses stream ends silently and a background response never completes.",
-          test="chaos/ranks/test_hold_timeout.py", remove_when=_FIXED),
+          test="chaos/ranks/test_hold_timeout.py", remove_when=_FIXED,
+          upstream=f"{_GITHUB}/pull/49721"),
     Patch("frontend.messages_errors", "vllm.entrypoints.anthropic.serving:AnthropicServingMessages.__class__",
           "An error in a /v1/messages stream reaches the client as a parse failure.",
           test="chaos/ranks/test_hold_timeout.py", until="0.32"),

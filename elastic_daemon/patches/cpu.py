@@ -27,11 +27,6 @@ def install() -> None:
     patches.wrap("cpu.contiguous_gemm", utils, cpu_unquantized_gemm=contiguous_gemm)
     patches.wrap("cpu.eager_embedding_mask", vocab_parallel_embedding, get_masked_input_and_mask=inspect.unwrap)
     patches.wrap("cpu.mamba_cache_spec", MambaMixer2, get_kv_cache_spec=lambda _: MambaBase.get_kv_cache_spec)
-    patches.wrap(
-        "cpu.mamba_alignment",
-        MambaMixer2,
-        get_cache_checkpoint_alignment=lambda _: MambaBase.get_cache_checkpoint_alignment,
-    )
 
 
 def map_to_physical_and_record(

@@ -1,7 +1,12 @@
-"""One adapter class per supported vLLM version, for the code that runs with both.
+"""One adapter class per supported vLLM version, for the calls that differ. `VLLM` is that of the installed version.
 
-`VLLM` is the adapter for the installed version. Code that only GPUs run calls vLLM 0.36 directly, and a subclass of
-vLLM's defines a renamed method under both names.
+Other differences are handled elsewhere:
+
+- a patch that only one version needs has `since` or `until` in the catalog;
+- `rank/worker/runner_v1/` and `patches.scheduler.Scheduler032` serve only 0.32, and code for GPUs only 0.36;
+- code that works with both, such as a subclass with a renamed method under both names, says so in a comment.
+
+Search the source for `0.32` and `0.36` to find those.
 """
 
 import copy
@@ -82,6 +87,10 @@ class Vllm032:
         Among caches that share an address vLLM copies only the first, and a recurrent layer's covers part of a block.
         """
         caches.sort(key=lambda cache: cache.nbytes, reverse=True)
+
+    def disable_tracing_without_stats(self, output_processor: Any) -> None:
+        """Export no request spans under `--disable-log-stats`, because the missing statistics would crash vLLM."""
+        output_processor.tracing_enabled &= output_processor.log_stats
 
     def to_wire_request(self, request: EngineCoreRequest) -> EngineCoreRequest:
         """Convert a request to the form that the engine core decodes."""
@@ -169,6 +178,9 @@ class Vllm036(Vllm032):
 
     def sort_caches_for_block_copy(self, _: list[torch.Tensor]) -> None:
         pass
+
+    def disable_tracing_without_stats(self, _: Any) -> None:
+        pass  # Tracing turns the statistics on.
 
     def to_wire_request(self, request: EngineCoreRequest) -> EngineCoreRequest:
         if request.prompt_token_ids is None:

@@ -45,6 +45,11 @@ def drop_state_arguments(kernels: ModuleType) -> None:
     kernels.chunk_gated_delta_rule_cpu = older
 
 
+def drop_state_checkpoints(mamba: ModuleType) -> None:
+    """Mamba-2's CPU kernel cannot save a state inside a step. This is the patch `cpu.mamba_cache_spec` for 0.36."""
+    mamba.MambaMixer2.get_cache_checkpoint_alignment = mamba.MambaBase.get_cache_checkpoint_alignment
+
+
 def speed_up_interpreter(interpreter: ModuleType) -> None:
     """By default Triton's interpreter patches its language on every call and checks every sum for overflow."""
     patch, patched = interpreter._patch_lang, set()
@@ -86,6 +91,7 @@ PATCHED = {
     "elastic_daemon.rank.preload": drop_missing_preloads,
     "triton.runtime.interpreter": speed_up_interpreter,
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker": copy_by_blocks,
+    "vllm.model_executor.layers.mamba.mamba_mixer2": drop_state_checkpoints,
     "vllm.v1.sample.ops.topk_topp_sampler": use_torch_top_p,
     "vllm._cpu_ops": drop_state_arguments,
     "watchdog.heartbeat.straggler": ignore_stragglers,

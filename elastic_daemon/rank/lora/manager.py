@@ -239,7 +239,7 @@ class DenseLoRAModelManager(LRUCacheLoRAModelManager):
     def activate_adapter(self, lora_id: int) -> bool:
         activated: bool = super().activate_adapter(lora_id)
         if activated and self.on_activated is not None:
-            self.on_activated(self.lora_index_to_id.index(lora_id), self._registered_adapters[lora_id])
+            self.on_activated(self.lora_index_to_id.index(lora_id), self.get_adapter(lora_id))
         return activated
 
     def remap_adapter(self, adapter: LoRAModel) -> None:

@@ -61,7 +61,8 @@ class PoolConnector(ElasticOffloadingConnector):
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        self._options: PoolOptions = self._kv_transfer_config.kv_connector_extra_config[OPTIONS_KEY]
+        self._options: PoolOptions = vllm_config.kv_transfer_config.kv_connector_extra_config[OPTIONS_KEY]
+        self._cache_config = vllm_config.cache_config
         self.is_transparent = not self._options.offloads
         self.write_blocks: Callable[[list[BlockCopy]], bool] = store_blocks
         """Writes on all shards."""
@@ -95,7 +96,7 @@ class PoolConnector(ElasticOffloadingConnector):
 
     def _has_unique_hashes(self, request: Request) -> bool:
         """Without prefix caching, vLLM identifies a multimodal input by a counter instead of by its content."""
-        return not request.mm_features or self._vllm_config.cache_config.enable_prefix_caching
+        return not request.mm_features or self._cache_config.enable_prefix_caching
 
     def on_new_request(self, request: Request) -> None:
         if request.num_prompt_tokens + request.max_tokens > self._min_tokens and self._has_unique_hashes(request):

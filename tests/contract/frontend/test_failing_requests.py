@@ -26,10 +26,12 @@ from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.frontend.requests.poison import MAX_DEATHS
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import Deployment
+from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.frontend_messages import FromFrontend, FrontendStats, Membership, RequestsLost, RequestsMoved
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 from tests.contract.frontend.fake_engines import request
 from tests.contract.frontend.fake_frontend import FROM_FRONTEND, FakeFrontend, RequestState
+from tests.contract.rank.installed import has
 
 
 @pytest.fixture
@@ -174,9 +176,10 @@ async def test_held_request_leaves_no_state(state, error, monkeypatch):
     assert state.known == []
 
 
+@pytest.mark.skipif(has(V0_36), reason="tracing turns the statistics on")
 async def test_tracing_works_without_stats(state, monkeypatch):
-    make_llm(state, monkeypatch)
     state.processor.tracing_enabled = True
+    make_llm(state, monkeypatch)
     queue = state.admit("r")
     state.processor.process_outputs([EngineCoreOutput("r", [7], finish_reason=FinishReason.LENGTH)])
     assert (await queue.get()).finished

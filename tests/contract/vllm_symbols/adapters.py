@@ -108,7 +108,7 @@ ADAPTERS = (
         "extended: the only writer of LoRA slots, so it updates their checksums",
         ("self", "lora_id"),
     ),
-    ReliedOn(f"{_LORA}.model_manager.LoRAModelManager", "holds adapters by id", attributes=("_registered_adapters",)),
+    ReliedOn(f"{_LORA}.model_manager.LoRAModelManager.get_adapter", "finds an adapter by id", ("self", "adapter_id")),
     ReliedOn(
         f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA",
         "holds the LoRA slots",

@@ -11,7 +11,6 @@ _SPECULATOR = f"{_V2}.spec_decode.speculator.DraftModelSpeculator"
 
 ON_RUNNER_V1 = (
     ReliedOn(f"{_BASE}._get_model", "replaced: the draft model's experts use slots too", ("self",)),
-    ReliedOn(f"{_BASE}._create_draft_vllm_config", "replaced by ours, without validation", ("self",)),
     ReliedOn(
         _BASE, "follows the group", attributes=("dp_rank", "draft_model_config", "eplb_state", "speculative_config")
     ),

@@ -1,6 +1,6 @@
 """vLLM symbols that the daemon relies on: the front end's side of the engines."""
 
-from elastic_daemon.vllm_compat.versions import V0_36
+from elastic_daemon.vllm_compat.versions import V0_32, V0_36
 from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36, stats_renamed
 
 _CLIENT = "vllm.v1.engine.core_client"
@@ -169,18 +169,24 @@ ENGINE_CLIENT = (
     ReliedOn("vllm.exceptions.GracefulHTTPError.__init__", "a 503 with a reason", ("self", "message", "http_status")),
     ReliedOn(
         "vllm.v1.engine.output_processor.OutputProcessor",
-        "fails requests in flight, and reports their number to other API servers",
-        attributes=("request_states", "admission_stats"),
+        "fails requests in flight",
+        attributes=("request_states",),
+    ),
+    ReliedOn(
+        "vllm.v1.engine.output_processor.OutputProcessor",
+        "traces requests only if it has statistics",
+        attributes=("log_stats", "tracing_enabled"),
+        until=V0_32,
+    ),
+    ReliedOn(
+        "vllm.v1.engine.admission_control.SharedAdmissionStats.__init__",
+        "takes our counters from `client_addresses`",
+        ("self", "client_addresses", "client_count", "client_index"),
     ),
     ReliedOn(
         "vllm.v1.engine.output_processor.OutputProcessor.abort_requests",
         "removes failed requests and returns their ids",
         ("self", "request_ids", "internal"),
-    ),
-    ReliedOn(
-        "vllm.v1.engine.output_processor.OutputProcessor.do_tracing",
-        "extended: requires statistics",
-        ("self", "engine_core_output", "req_state", "iteration_stats"),
     ),
     ReliedOn(
         "vllm.v1.engine.output_processor.RequestState",
@@ -190,7 +196,7 @@ ENGINE_CLIENT = (
     ReliedOn(
         "vllm.v1.engine.async_llm.AsyncLLM",
         "the front end",
-        attributes=("engine_core", "input_processor", "output_handler", "output_processor", "admission_stats"),
+        attributes=("engine_core", "input_processor", "output_handler", "output_processor"),
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor",

@@ -1,7 +1,7 @@
 """vLLM symbols that the daemon relies on: workers and model runners."""
 
-from elastic_daemon.vllm_compat.versions import V0_36
-from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36, until_0_32
+from elastic_daemon.vllm_compat.versions import V0_32, V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _WORKER = "vllm.v1.worker"
 _RUNNER = f"{_WORKER}.gpu"
@@ -92,10 +92,7 @@ MODEL_RUNNER = (
         "replaces it there",
         ("self", "positions", "query", "key"),
     ),
-    *since_0_36(
-        ReliedOn(f"{_MAMBA_2}.get_kv_cache_spec", "patched on CPU, whose kernel saves no mid-step states"),
-        symbol=f"{_MAMBA_2}.get_cache_checkpoint_alignment",
-    ),
+    ReliedOn(f"{_MAMBA_2}.get_kv_cache_spec", "patched on CPU, whose kernel saves no mid-step states", until=V0_32),
     ReliedOn(
         "vllm.model_executor.layers.utils.cpu_unquantized_gemm",
         "patched on CPU: for transposed inputs, and for batch invariance",
@@ -143,72 +140,71 @@ MODEL_RUNNER = (
         ("self", "hidden_states", "input_batch", "grammar_output"),
     ),
     ReliedOn(f"{_RUNNER}.sample.output.SamplerOutput", "what a step has sampled", attributes=("sampled_token_ids",)),
-    *until_0_32(
+    ReliedOn(
+        f"{_RUNNER}.model_runner.dispatch_cg_and_sync_dp",
+        "replaced: ranks agree on the graph of a step",
         (
-            ReliedOn(
-                f"{_RUNNER}.model_runner.dispatch_cg_and_sync_dp",
-                "replaced: ranks agree on the graph of a step",
-                (
-                    "cudagraph_manager",
-                    "num_reqs",
-                    "num_tokens",
-                    "uniform_token_count",
-                    "dp_size",
-                    "dp_rank",
-                    "max_query_len",
-                    "need_eager",
-                    "num_active_loras",
-                    "parallel_config",
-                    "allow_ubatching",
-                    "uniform_decode",
-                    "dp_sync_state",
-                ),
-            ),
-            ReliedOn(f"{_RUNNER}.model_runner.ModelCudaGraphManager", "replaced by StepGraphs, which derives from it"),
-            ReliedOn(
-                f"{_RUNNER}.cudagraph_utils.CudaGraphManager",
-                "overridden to capture single steps",
-                attributes=("_capture_descs", "_max_full_descs_to_capture", "device", "graphs", "pool"),
-            ),
-            ReliedOn(
-                f"{_RUNNER}.cudagraph_utils.CudaGraphManager.capture",
-                "provides the function that prepares a step for capture",
-                ("self", "create_forward_fn", "progress_bar_desc"),
-            ),
-            ReliedOn(
-                f"{_RUNNER}.cudagraph_utils.CudaGraphManager.dispatch",
-                "finds the piecewise graph for a step",
-                (
-                    "self",
-                    "num_reqs",
-                    "num_tokens",
-                    "uniform_token_count",
-                    "num_active_loras",
-                    "max_query_len",
-                    "num_ubatches",
-                ),
-            ),
-            ReliedOn(f"{_RUNNER}.cudagraph_utils.CudaGraphManager.run_fullgraph", "overridden", ("self", "desc")),
-            ReliedOn(
-                f"{_RUNNER}.cudagraph_utils.CudaGraphManager.run_pw_graph",
-                "overridden",
-                ("self", "model", "model_inputs"),
-            ),
-            ReliedOn(
-                "vllm.compilation.cuda_graph.CUDAGraphWrapper",
-                "its graphs are dropped with their group",
-                attributes=("concrete_cudagraph_entries",),
-            ),
-            ReliedOn("vllm.compilation.cuda_graph.CUDAGraphWrapper._all_instances", "finds them"),
-            ReliedOn("vllm.compilation.cuda_graph.CUDAGraphEntry", "its graph is destroyed", attributes=("cudagraph",)),
-            ReliedOn(
-                "vllm.compilation.breakable_cudagraph.BreakableCUDAGraphCapture",
-                "its graphs are destroyed",
-                attributes=("segments",),
-            ),
-            ReliedOn("vllm.compilation.breakable_cudagraph.BreakableCUDAGraphCapture._tls", "cleared after a failure"),
-        )
+            "cudagraph_manager",
+            "num_reqs",
+            "num_tokens",
+            "uniform_token_count",
+            "dp_size",
+            "dp_rank",
+            "max_query_len",
+            "need_eager",
+            "num_active_loras",
+            "parallel_config",
+            "allow_ubatching",
+            "uniform_decode",
+            "allow_skip_drafts",
+            "dp_sync_state",
+        ),
+        since=V0_36,
     ),
+    ReliedOn(f"{_RUNNER}.model_runner.ModelCudaGraphManager", "replaced by StepGraphs, which derives from it"),
+    ReliedOn(
+        f"{_RUNNER}.cudagraph_utils.CudaGraphManager",
+        "overridden to capture single steps",
+        attributes=("_capture_descs", "_max_full_descs_to_capture", "device", "graphs", "pool"),
+    ),
+    ReliedOn(
+        f"{_RUNNER}.cudagraph_utils.CudaGraphManager.capture",
+        "provides the function that prepares a step for capture",
+        ("self", "create_forward_fn", "progress_bar_desc", "stream"),
+        since=V0_36,
+    ),
+    ReliedOn(
+        f"{_RUNNER}.cudagraph_utils.CudaGraphManager.dispatch",
+        "finds the piecewise graph for a step",
+        (
+            "self",
+            "num_reqs",
+            "num_tokens",
+            "uniform_token_count",
+            "num_active_loras",
+            "max_query_len",
+            "num_ubatches",
+        ),
+    ),
+    ReliedOn(f"{_RUNNER}.cudagraph_utils.CudaGraphManager.run_fullgraph", "overridden", ("self", "desc")),
+    ReliedOn(
+        f"{_RUNNER}.cudagraph_utils.CudaGraphManager.run_pw_graph",
+        "overridden",
+        ("self", "model", "model_inputs"),
+    ),
+    ReliedOn(
+        "vllm.compilation.cuda_graph.CUDAGraphWrapper",
+        "its graphs are dropped with their group",
+        attributes=("concrete_cudagraph_entries",),
+    ),
+    ReliedOn("vllm.compilation.cuda_graph.CUDAGraphWrapper._all_instances", "finds them"),
+    ReliedOn("vllm.compilation.cuda_graph.CUDAGraphEntry", "its graph is destroyed", attributes=("cudagraph",)),
+    ReliedOn(
+        "vllm.compilation.breakable_cudagraph.BreakableCUDAGraphCapture",
+        "its graphs are destroyed",
+        attributes=("segments",),
+    ),
+    ReliedOn("vllm.compilation.breakable_cudagraph.BreakableCUDAGraphCapture._tls", "cleared after a failure"),
     ReliedOn(f"{_RUNNER}.states.RequestState", "names the requests", attributes=("req_id_to_index",)),
     ReliedOn(
         f"{_RUNNER}.eplb_utils.EPLBController",

@@ -53,7 +53,7 @@ OFFLOADING = (
     ReliedOn(
         f"{_CONNECTORS}.base.KVConnectorBase_V1",
         "base of PoolConnector",
-        attributes=("_connector_metadata", "_kv_transfer_config", "_vllm_config"),
+        attributes=("_connector_metadata",),
     ),
     ReliedOn(
         _MOVES,

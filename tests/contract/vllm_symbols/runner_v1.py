@@ -52,11 +52,6 @@ RUNNER_V1 = (
         ("logprobs", "num_logprobs", "token_ids"),
     ),
     ReliedOn(
-        f"{_WORKER}.gpu_model_runner.GPUModelRunner._zero_block_ids",
-        "cleans blocks by `_kv_block_zeroer`, which is set",
-        ("self", "block_ids"),
-    ),
-    ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner",
         "reports the tokens to discard; drops its draft tokens",
         attributes=(
@@ -64,7 +59,6 @@ RUNNER_V1 = (
             "_draft_probs",
             "_draft_token_ids",
             "_draft_token_req_ids",
-            "_kv_block_zeroer",
             "discard_request_mask",
             "drafter",
         ),

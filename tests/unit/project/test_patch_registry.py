@@ -1,6 +1,7 @@
 """The patch registry and the consistency of the catalog."""
 
 import itertools
+import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -144,6 +145,7 @@ def test_ids_are_unique():
 def test_each_entry_is_complete(patch):
     assert patch.reason and (patch.remove_when or patch.until)
     assert all((TESTS / file).is_file() for file in (patch.test, patch.gpu_test or patch.test))
+    assert not patch.upstream or re.fullmatch(r"https://github\.com/[\w-]+/[\w-]+/(issues|pull)/\d+", patch.upstream)
     assert patch.device in (None, *VERSION_BY_DEVICE)
     assert any(map(patch.covers, VERSION_BY_DEVICE.values()))
     assert all(target.count(":") == 1 for target in patch.targets)
