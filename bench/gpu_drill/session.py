@@ -21,7 +21,6 @@ from bench.lib.servers import http_client, recovery_causes, tail_log
 from elastic_daemon.cli.drill.daemon import DaemonHandle, ProgressDisplay, start_daemon
 from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.errors import ElasticError, StartError
-from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
 
 START_TIMEOUT_S = {"cuda": 280.0, "cpu": 180.0}
 BASELINE_WINDOW_S = 5.0
@@ -121,9 +120,8 @@ class DaemonSession:
 
     def delete_host_copies(self) -> None:
         """Delete the expert copies in host memory. The daemon only notices when a rank needs one."""
-        runtime = InheritedRuntimeDir(self.runtime_dir, self.runtime_dir, None)
-        for copy in runtime.list_expert_copies():
-            runtime.expert_copy_path(*copy).unlink(missing_ok=True)
+        for copy in (self.runtime_dir / "experts").glob("*.expert"):
+            copy.unlink(missing_ok=True)
 
     def logged_events(self, name: str) -> list[dict[str, Any]]:
         """Return the log events of this name. Several processes write the log, so a line can hold two events."""
