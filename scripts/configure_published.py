@@ -147,7 +147,7 @@ def configure_one(published: Published, scratch: Path) -> int:
     from elastic_daemon.frontend.dry_run import dry_run_app
     from elastic_daemon.head.supervisor.start_policy import make_configure_request
     from elastic_daemon.node.zygote.imports import require_cuda_uninitialized
-    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 
     outcome = published.outcome()
     print(f"\n{published.model} (GPUs: {published.gpus}): {outcome}", flush=True)

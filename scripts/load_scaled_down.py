@@ -66,7 +66,7 @@ def load_one(published: Published, scratch: Path) -> int:
     from elastic_daemon.rank.experts import direct_load
     from elastic_daemon.rank.experts.initial_load import load_draft_model, load_target_model
     from elastic_daemon.rank.experts.slots import SlotAssignment
-    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
     from elastic_daemon.vllm_compat.config.rank import build_rank_config
     from elastic_daemon.vllm_compat.config.speculative import build_draft_config
     from elastic_daemon.vllm_compat.rank_plan import RankPlan

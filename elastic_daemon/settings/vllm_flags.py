@@ -1,7 +1,7 @@
 """Tables of vLLM's flags: which are supported, ignored or rejected, and how many values each one takes.
 
 docs/flags.md is generated from these tables. Engine flags that are not listed pass through unchanged. Server flags are
-all listed, because the daemon has its own server.
+all listed, because the daemon has its own server. `vllm_compat/config/accept_or_refuse.py` applies the tables.
 
 The arity tables distinguish MODEL from a flag's value without importing vLLM, which takes many seconds.
 tests/contract/vllm_compat/config/test_vllm_arity.py checks them against vLLM's parser.

@@ -282,7 +282,7 @@ if __name__ == "__main__":
     import_engine()
     from elastic_daemon.rank import preload
     from elastic_daemon.rank.worker import cpu  # noqa: F401
-    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 
     preload.import_preload_modules()
     preload.register_cpu_kernels_once()

@@ -29,7 +29,7 @@ from elastic_daemon.rank.experts.moe_layers import find_moe_layers
 from elastic_daemon.rank.experts.slots import SlotAssignment
 from elastic_daemon.rank.experts.verify import LocalExperts, verify_experts, verify_forward_pass
 from elastic_daemon.rank.worker.base import get_driver_worker
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 

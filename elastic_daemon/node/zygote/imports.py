@@ -68,7 +68,7 @@ def import_engine(*, gpuless: bool = False) -> None:
         import elastic_daemon.frontend.api_servers.process
         import elastic_daemon.frontend.openai_app
         import elastic_daemon.frontend.process
-        import elastic_daemon.vllm_compat.config.build
+        import elastic_daemon.vllm_compat.config.accept_or_refuse
         import elastic_daemon.vllm_compat.config.rank
 
         if not gpuless:

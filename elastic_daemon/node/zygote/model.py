@@ -76,7 +76,7 @@ def configure_model(
     from elastic_daemon.rank.preload import preload_for_ranks
     from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
     from elastic_daemon.vllm_compat.checkpoint.identity import identify_from_args, pin_model
-    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
     from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 
     identity = identify_from_args(request.arguments)

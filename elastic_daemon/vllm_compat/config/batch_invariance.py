@@ -7,7 +7,7 @@ from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat import amx
-from elastic_daemon.vllm_compat.config.feature_checks import disable_default
+from elastic_daemon.vllm_compat.config.feature_overrides import disable_default
 
 log = structlog.get_logger(__name__)
 

@@ -12,7 +12,7 @@ from vllm.v1.engine.logprobs import LogprobsProcessor
 from elastic_daemon.frontend.outputs import builder_threads, large_responses, metering, sliced_json
 from elastic_daemon.frontend.requests import cost
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from tests.contract.frontend.scripted_app import ScriptedApp
 
 pytestmark = pytest.mark.newer_vllm

@@ -8,7 +8,8 @@ from typing import Final
 from elastic_daemon.checkpoint.size.estimate import ModelSize, read_model_size
 from elastic_daemon.cli.plan.redundancy import GIB, MEMORY_UTILIZATION
 from elastic_daemon.controller.placement import survivable_losses
-from elastic_daemon.vllm_compat.config.build import parse_vllm_flags, resolve_expert_slots
+from elastic_daemon.vllm_compat.config.accept_or_refuse import resolve_expert_slots
+from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from tests.contract.models.published_commands import Published
 from tests.contract.models.published_models import MODELS
 

@@ -9,7 +9,7 @@ from vllm.model_executor.layers.fused_moe.experts.triton_moe import TritonExpert
 from elastic_daemon.checkpoint.size.estimate import load_text_config
 from elastic_daemon.checkpoint.size.moe_workspace import MoeWorkspace
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from tests.contract.models.published_models import MODELS
 
 pytestmark = pytest.mark.contract

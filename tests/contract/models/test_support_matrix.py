@@ -12,10 +12,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.vllm_compat.config import speculative as speculation
 from elastic_daemon.vllm_compat.config import tensor_parallel
-from elastic_daemon.vllm_compat.config.build import (
-    TESTED_QUANT_FORMATS,
-    _untested_quantization,
-)
+from elastic_daemon.vllm_compat.config.accept_or_refuse import TESTED_QUANT_FORMATS, _untested_quantization
 from elastic_daemon.vllm_compat.kv_transfer import connectors
 from elastic_daemon.vllm_compat.versions import V0_36, check_version
 from scripts.support_matrix_doc import STATUSES, load_rows

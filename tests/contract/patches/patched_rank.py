@@ -15,7 +15,7 @@ from elastic_daemon.frontend.openai_app import make_app, make_llm
 from elastic_daemon.patches.registry import check_targets, patches_on
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 

@@ -18,7 +18,7 @@ from elastic_daemon.controller.placement import initial
 from elastic_daemon.rank.preload import preload_for_ranks
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 

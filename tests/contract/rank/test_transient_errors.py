@@ -18,7 +18,7 @@ from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.rank.experts import initial_load, verify
 from elastic_daemon.rank.lora import manager
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.transient_errors import is_transient
 from tests.support.lora_adapters import write_adapter
 

@@ -35,6 +35,6 @@ def test_capability_is_known_without_initializing_cuda(
     monkeypatch.setattr(build, "current_platform", driver)
     monkeypatch.setattr(torch.cuda, "get_device_capability", None)  # Restores the original afterwards.
     monkeypatch.setattr(build, "os", SimpleNamespace(environ={}))
-    build._avoid_cuda_init()
+    build.avoid_cuda_init()
     assert build.os.environ == {"CUTE_DSL_ARCH": "sm_90a"}
     assert torch.cuda.get_device_capability(device) == (9, index)

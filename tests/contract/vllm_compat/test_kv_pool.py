@@ -21,7 +21,7 @@ from elastic_daemon.node.kv_pool.segment import ENTRY, INDEX_OFFSET, Segment
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.rank.heartbeat import reporter
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.kv_transfer import connectors, pool_config, pool_connector, pool_saver
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import NO_TRANSFERS
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, set_rank_plan

@@ -25,7 +25,7 @@ from vllm.v1.engine.llm_engine import LLMEngine
 from elastic_daemon.frontend.engine.failover_client import _build_attempt
 from elastic_daemon.frontend.requests.ledger import Ledger
 from elastic_daemon.rank.worker.base import get_driver_worker
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.vllm_compat.requests.resume_request import restore_output_tokens, strip_prefill_results

@@ -30,7 +30,7 @@ from elastic_daemon.rank.heartbeat import reporter
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
 from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.requests.resume_request import (
     get_resume_tokens,
     make_resume_params,

@@ -15,7 +15,7 @@ from vllm.v1.engine.core import EngineCore
 
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config import build
+from elastic_daemon.vllm_compat.config import accept_or_refuse
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from tests.contract.models.family_ranks import Fork, prepare
@@ -25,9 +25,9 @@ from tests.contract.rank.experts.moved_rank import swap_halves
 
 
 def layout(model, *flags, members=(0, 1)):
-    build._untested_quantization = lambda *_: ""
+    accept_or_refuse._untested_quantization = lambda *_: ""
     flags = ["--model", model, "--dtype", "bfloat16", "--max-model-len", "64", *flags]
-    deployment = build.build_deployment(flags, 2, 1, "cpu")
+    deployment = accept_or_refuse.build_deployment(flags, 2, 1, "cpu")
     assert deployment.slots == deployment.experts
     config = build_rank_config(deployment.config, RankPlan(0, members, deployment.slots, sys.argv[1]))
     result = get_driver_worker(EngineCore(config, LocalExecutor, False).model_executor).get_layout()

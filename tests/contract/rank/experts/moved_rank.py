@@ -25,7 +25,7 @@ from elastic_daemon.rank.experts import kernel_view
 from elastic_daemon.rank.experts.verify import LocalExperts, _is_close, _run_expert, verify_experts
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 

@@ -4,7 +4,7 @@ import pytest
 
 from elastic_daemon.rank.heartbeat.step_budget import MAX_LAYERS_BETWEEN_COLLECTIVES, StepCostModel
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from tests.contract.models.draft_models import drafting_flags
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]

@@ -17,7 +17,7 @@ from vllm.v1.request import Request
 
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 

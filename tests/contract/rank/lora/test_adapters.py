@@ -12,7 +12,8 @@ from safetensors.torch import load_file, save_file
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat import lora
-from elastic_daemon.vllm_compat.config.build import Deployment, build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
+from elastic_daemon.vllm_compat.config.build import Deployment
 from tests.support.lora_adapters import write_adapter
 
 pytestmark = pytest.mark.contract

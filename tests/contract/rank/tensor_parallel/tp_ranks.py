@@ -48,7 +48,8 @@ from elastic_daemon.rank.distributed.store_client import connect_store
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.config.build import _avoid_cuda_init, build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
+from elastic_daemon.vllm_compat.config.build import avoid_cuda_init
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.wire.rank_messages import Rendezvous
@@ -308,7 +309,7 @@ def _answers_of_ranks(model: str, shards: int, scratch: Path, place: Rendezvous,
 def print_results(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *families: str) -> None:
     """Print one line of results for each of `families`, given as FAMILY:SHARDS."""
     if DEVICE != "cpu":
-        _avoid_cuda_init()
+        avoid_cuda_init()
     prepare()
     for family in families:
         name, shards = family.split(":")

@@ -15,7 +15,7 @@ from vllm.v1.engine.core import EngineCore
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.worker.base import get_driver_worker
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from tests.contract.rank.gpu_workers import copy_of_gpu_worker

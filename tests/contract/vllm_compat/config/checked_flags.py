@@ -14,7 +14,7 @@ if __name__ == "__main__":
     from elastic_daemon.errors import ConfigError, StartError
     from elastic_daemon.frontend.dry_run import dry_run_app
     from elastic_daemon.settings.schema import Settings
-    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 
     results = []
     for flags in json.loads(sys.argv[1]):

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 from transformers import DeepseekV4Config
 from vllm.config import AttentionConfig
 
-from elastic_daemon.vllm_compat.config import feature_checks
+from elastic_daemon.vllm_compat.config import feature_overrides
 
 pytestmark = pytest.mark.contract
 
@@ -20,13 +20,13 @@ def hints(ranks_per_gpu=1, backend=None, model=PLAIN, event="survivors_may_end")
         attention_config=AttentionConfig(backend=backend),
     )
     with capture_logs() as logs:
-        feature_checks.warn_about_fault_isolation(config, ranks_per_gpu)
+        feature_overrides.warn_about_fault_isolation(config, ranks_per_gpu)
     return [line["hint"] for line in logs if line["event"] == event]
 
 
 @pytest.mark.parametrize(("listens", "ranks_per_gpu", "warnings"), [(True, 2, 1), (True, 1, 0), (False, 2, 0)])
 def test_warns_when_ranks_share_a_gpu_through_mps(monkeypatch, tmp_path, listens, ranks_per_gpu, warnings):
-    monkeypatch.setenv(feature_checks.MPS_PIPE_DIR_ENV, str(tmp_path))
+    monkeypatch.setenv(feature_overrides.MPS_PIPE_DIR_ENV, str(tmp_path))
     if listens:
         (tmp_path / "control").touch()
     assert ["mps" in hint for hint in hints(ranks_per_gpu)] == [True] * warnings
@@ -44,7 +44,9 @@ def test_warns_when_ranks_share_a_gpu_through_mps(monkeypatch, tmp_path, listens
     ],
 )
 def test_warns_about_compressed_attention_on_flashinfer(monkeypatch, family, backend, model, hint):
-    monkeypatch.setattr(feature_checks, "current_platform", SimpleNamespace(is_device_capability_family=family.__eq__))
+    monkeypatch.setattr(
+        feature_overrides, "current_platform", SimpleNamespace(is_device_capability_family=family.__eq__)
+    )
     assert [hint in text for text in hints(backend=backend, model=model)] == [True] * bool(hint)
 
 
@@ -58,5 +60,5 @@ def test_warns_about_compressed_attention_on_flashinfer(monkeypatch, family, bac
     ],
 )
 def test_warns_about_cuda_variables_that_block_a_fence(monkeypatch, name, value, warnings):
-    monkeypatch.setattr(feature_checks, "os", SimpleNamespace(environ={name: value}))
+    monkeypatch.setattr(feature_overrides, "os", SimpleNamespace(environ={name: value}))
     assert hints(event="recovery_may_hang") == [f"unset {name}"] * warnings

@@ -16,9 +16,13 @@ from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config import feature_checks
-from elastic_daemon.vllm_compat.config.build import build_deployment
-from elastic_daemon.vllm_compat.config.feature_checks import check_library_versions
+from elastic_daemon.vllm_compat.config import feature_overrides
+from elastic_daemon.vllm_compat.config.accept_or_refuse import (
+    build_deployment,
+    check_eplb_config,
+    check_library_versions,
+    check_supported_features,
+)
 from elastic_daemon.vllm_compat.config.rank import get_required_config
 from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.models.families import with_tokenizer
@@ -70,7 +74,7 @@ def test_hisparse_is_refused():
     config.scheduler_config.scheduler_cls = None
     config.attention_config.hisparse_config = HiSparseConfig()
     with pytest.raises(ConfigError, match="hisparse_config is not supported"):
-        feature_checks.check_supported_features(config, single_process=True)
+        check_supported_features(config, single_process=True)
 
 
 def test_engram_shared_memory_is_refused_by_the_daemon():
@@ -83,10 +87,10 @@ def test_engram_table_across_ranks_is_refused():
     config = configured()
     config.scheduler_config.scheduler_cls = None
     config.engram_config = EngramConfig()
-    feature_checks.check_supported_features(config, single_process=False)
+    check_supported_features(config, single_process=False)
     config.engram_config = EngramConfig(embedding_across_dp=True)
     with pytest.raises(ConfigError, match="--engram-config embedding_across_dp"):
-        feature_checks.check_supported_features(config, single_process=False)
+        check_supported_features(config, single_process=False)
 
 
 def test_transformers_backend_refuses_stateful_layers(tmp_path):
@@ -109,7 +113,7 @@ def test_ignored_eplb_options_are_logged(options, ignored):
 
 @pytest.mark.parametrize(("capability", "ranks", "stays_off"), [(100, 2, False), (90, 2, True), (100, 1, True)])
 def test_fp8_quant_kernel_is_forced_on_blackwell_with_peers(monkeypatch, capability, ranks, stays_off):
-    monkeypatch.setattr(feature_checks, "current_platform", SimpleNamespace(has_device_capability=capability.__ge__))
+    monkeypatch.setattr(feature_overrides, "current_platform", SimpleNamespace(has_device_capability=capability.__ge__))
     with structlog.testing.capture_logs() as logs:
         config = configured("--compilation-config", '{"custom_ops": ["-quant_fp8", "-rms_norm"]}', ranks=ranks)
     assert "-rms_norm" in config.compilation_config.custom_ops
@@ -135,7 +139,7 @@ def test_draft_redundant_experts_option_is_cleared(monkeypatch):
     monkeypatch.setattr(type(VLLM), "missing_options", {"initial_placement": None, "rebalance": True})
     eplb_config = SimpleNamespace(**vars(EPLBConfig()) | {"draft_num_redundant_experts": 0})
     with structlog.testing.capture_logs() as logs:
-        feature_checks.check_eplb_config(eplb_config, single_process=False)
+        check_eplb_config(eplb_config, single_process=False)
     assert eplb_config.draft_num_redundant_experts is None
     assert [line["flag"] for line in logs] == ["--eplb-config draft_num_redundant_experts"]
 

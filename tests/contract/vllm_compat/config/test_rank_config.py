@@ -17,7 +17,7 @@ from elastic_daemon.errors import StartError
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan, get_rank_plan, set_rank_plan
 from elastic_daemon.vllm_compat.versions import V0_36

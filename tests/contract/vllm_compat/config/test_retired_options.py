@@ -9,7 +9,8 @@ from vllm.config.compilation import PassConfig
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config.build import build_deployment, parse_vllm_flags
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
+from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.config.defaults import REMOVED_PASSES
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]

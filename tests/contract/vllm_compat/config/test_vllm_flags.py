@@ -30,7 +30,8 @@ from elastic_daemon.settings.vllm_flags import (
 )
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import server_flags
-from elastic_daemon.vllm_compat.config.build import DP_SYNC_INTERVAL, parse_vllm_flags, resolve_expert_slots
+from elastic_daemon.vllm_compat.config.accept_or_refuse import resolve_expert_slots
+from elastic_daemon.vllm_compat.config.build import DP_SYNC_INTERVAL, parse_vllm_flags
 from tests.contract.rank.installed import LATER_FLAGS
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]

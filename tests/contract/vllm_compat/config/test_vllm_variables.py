@@ -12,7 +12,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.environment import VLLM_SERVER_ENV_VARS
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 
 pytestmark = pytest.mark.contract
 

@@ -18,7 +18,7 @@ from bench.gpu.formats.checkpoints import FORMATS, write_format_checkpoint
 from elastic_daemon.rank.experts import direct_load
 from elastic_daemon.rank.experts import slots as expert_slots
 from elastic_daemon.rank.worker.base import get_driver_worker
-from elastic_daemon.vllm_compat.config import build
+from elastic_daemon.vllm_compat.config import accept_or_refuse
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from tests.contract.models.family_ranks import Fork, prepare
@@ -37,7 +37,7 @@ def stock(model: str) -> Any:
 
 def recovered(model: str) -> Any:
     """Load three experts at a time. `left` is the most bytes of earlier batches that were alive when one started."""
-    build._untested_quantization = lambda *_: ""  # would reject these formats on CPU
+    accept_or_refuse._untested_quantization = lambda *_: ""  # would reject these formats on CPU
     original, storages, left = expert_slots.ExpertSlots.build_with_loader, [], []
 
     def build_and_track(slots, load, batch):
@@ -59,9 +59,9 @@ def recovered(model: str) -> Any:
 
 def held(model: str) -> Any:
     """Return each layer's activation scales on a rank that holds the first half of the experts."""
-    build._untested_quantization = lambda *_: ""
+    accept_or_refuse._untested_quantization = lambda *_: ""
     flags = ["--model", model, "--moe-backend", FORMATS[Path(model).name].moe_backend, "--max-model-len", "64"]
-    deployment = build.build_deployment(flags, 2, 0, "cpu")
+    deployment = accept_or_refuse.build_deployment(flags, 2, 0, "cpu")
     config = build_rank_config(deployment.config, RankPlan(0, (0, 1), deployment.slots, str(Path(model).parent)))
     worker = get_driver_worker(EngineCore(config, LocalExecutor, False).model_executor)
     layers = [layer.routed_experts for layer in worker.model_runner._moe_model.moe_layers]

@@ -15,7 +15,7 @@ from bench.gpu.formats import quantize
 from bench.gpu.formats.benchmark import compare_outputs
 from bench.gpu.formats.checkpoints import FORMATS, SHAPE
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.config.build import _untested_quantization
+from elastic_daemon.vllm_compat.config.accept_or_refuse import _untested_quantization
 from tests.support import fork_server
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]

@@ -1,7 +1,4 @@
-"""Refuse or override the model features and nested options that would break a recovery.
-
-`settings/vllm_flags.py` handles the flags that can be judged by their value alone.
-"""
+"""Override, or warn about, the model features and nested options that would break a recovery."""
 
 import os
 from argparse import Namespace
@@ -10,16 +7,14 @@ from pathlib import Path
 from typing import Final
 
 import structlog
-from vllm.config import CompilationConfig, EngramConfig, EPLBConfig, ModelConfig, VllmConfig
+from vllm.config import CompilationConfig, VllmConfig
 from vllm.config.kernel import MEGA_MOE_BACKENDS
 from vllm.platforms import current_platform
 
 from elastic_daemon import patches
-from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.resolve import to_flag
-from elastic_daemon.vllm_compat import versions
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored, warn_replaced
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_replaced
 
 log = structlog.get_logger(__name__)
 
@@ -40,16 +35,6 @@ FENCE_BLOCKING_ENV_VARS: Final = {
     "CUDA_DEVICE_MAX_CONNECTIONS": "streams share a queue, so a fence may wait milliseconds per collective in a graph",
 }
 """The effect of setting each to 1. Neither is overridden: one is for debugging, and kernels may rely on the other."""
-
-STATEFUL_LAYER_TYPES = frozenset({"conv", "hybrid", "hybrid_sliding", "linear_attention", "mamba"})
-"""The transformers layer types that keep per-sequence state besides keys and values."""
-
-CUSTOM_TRANSFER_REASON = "the daemon uses its own expert transfer, which survives the loss of a peer"
-IGNORED_EPLB_OPTIONS = {
-    "policy": "the daemon uses its own policy, which keeps replicas for recovery",
-    "communicator": CUSTOM_TRANSFER_REASON,
-    "enable_migration_batching": CUSTOM_TRANSFER_REASON,
-}
 
 DISABLE_FP8_QUANT_OP = "-quant_fp8"
 BLACKWELL_CAPABILITY = 100
@@ -78,14 +63,6 @@ def _supported_moe_backend(flag: str, backend: str) -> str:
         return backend
     warn_replaced(f"{flag} {backend}", AUTO_BACKEND, FUSED_ALL2ALL_REASON)
     return AUTO_BACKEND
-
-
-def check_library_versions(config: VllmConfig, ranks_per_gpu: int) -> None:
-    """Raise ConfigError for GPU features that need more than the oldest supported torch and its NCCL."""
-    if ranks_per_gpu > 1:
-        versions.require_nccl(versions.MIN_NCCL_FOR_SHARED_GPUS, "--ranks-per-gpu")
-    if config.compilation_config.cudagraph_mm_encoder:
-        versions.require_torch(versions.MIN_TORCH_FOR_ENCODER_GRAPHS, "--compilation-config cudagraph_mm_encoder")
 
 
 def warn_about_fault_isolation(config: VllmConfig, ranks_per_gpu: int) -> None:
@@ -121,66 +98,6 @@ def _warn_about_compressed_attention(backend: str) -> None:
             hint="these GPUs have no other backend: drill with long prompts"
             if by_default
             else "remove --attention-backend",
-        )
-
-
-def check_supported_features(config: VllmConfig, *, single_process: bool) -> None:
-    """Raise ConfigError for features that would give wrong output, immediately or after a loss."""
-    if (scheduler := config.scheduler_config.scheduler_cls) is not None:
-        raise ConfigError(
-            f"{config.model_config.model} needs its own scheduler ({str(scheduler).rpartition('.')[2]}); the daemon's "
-            "scheduler can roll back steps only for autoregressive models"
-        )
-    _reject_stateful_transformers_backend(config.model_config)
-    if config.aux_output_config.enabled:
-        raise ConfigError("--aux-output-config is not supported: the output of an aborted step cannot be rolled back")
-    if config.attention_config.hisparse_config is not None:
-        raise ConfigError(
-            "--attention-config hisparse_config is not supported: an aborted step's writes would stay in host memory"
-        )
-    if single_process:
-        return
-    offload = config.offload_config
-    if offload.offload_backend != "uva" and offload.prefetch.offload_group_size:
-        raise ConfigError(
-            "--offload-group-size is not supported when experts can move: each step would prefetch a slot's original "
-            "expert from host memory; run `elastic-daemon plan` to see what fits on the GPUs"
-        )
-    for option in ("embedding_across_dp", "peer_group_size"):
-        if config.engram_config is not None and VLLM.get_option(config.engram_config, option):
-            raise ConfigError(
-                f"--engram-config {option} is not supported: a lost rank's shard of the table could not be restored; "
-                "remove it to give each rank the whole table"
-            )
-
-
-def check_eplb_config(eplb_config: EPLBConfig, *, single_process: bool) -> None:
-    """Refuse or ignore `--eplb-config` options before vLLM validates them."""
-    for option, reason in IGNORED_EPLB_OPTIONS.items():
-        if getattr(eplb_config, option) not in (None, False, "default"):
-            warn_ignored(f"--eplb-config {option}", reason)
-    if VLLM.get_option(eplb_config, "draft_num_redundant_experts") is not None:
-        eplb_config.draft_num_redundant_experts = None  # vLLM would refuse it, because EPLB is not enabled yet.
-        reason = "the draft model has as many expert slots as the target model"
-        warn_ignored("--eplb-config draft_num_redundant_experts", reason)
-    if VLLM.get_option(eplb_config, "initial_placement") is not None:
-        raise ConfigError(
-            "--eplb-config initial_placement is not supported: the daemon places experts so that they survive a loss; "
-            "remove it"
-        )
-    if not single_process and not VLLM.get_option(eplb_config, "rebalance"):
-        raise ConfigError(
-            "--eplb-config rebalance false is not supported: experts could not move after a loss; set a very large "
-            "step_interval to stop them from moving otherwise"
-        )
-
-
-def check_engram_config(engram: EngramConfig | None) -> None:
-    """Refuse a shared Engram table before vLLM's validation, which would complain about the number of ranks instead."""
-    if engram is not None and engram.dp_shared_memory:
-        raise ConfigError(
-            "--engram-config dp_shared_memory is not supported: only the initial ranks could share the table, not "
-            "ranks that join later; remove it to give each rank its own"
         )
 
 
@@ -225,16 +142,3 @@ def disable_default(section: object, option: str, reason: str) -> None:
     if getattr(section, option):
         setattr(section, option, False)
         log.info("flag_replaced", flag=to_flag(option), instead=to_flag(f"no_{option}"), reason=reason)
-
-
-def _reject_stateful_transformers_backend(model: ModelConfig) -> None:
-    """Refuse stateful layers on the transformers backend, which sees all tokens of a step as one sequence.
-
-    A convolution would read the end of another client's prompt, and lose its own state between steps.
-    """
-    layer_types = STATEFUL_LAYER_TYPES.intersection(getattr(model.hf_text_config, "layer_types", None) or ())
-    if layer_types and model.using_transformers_backend():
-        raise ConfigError(
-            f"{model.model} would run on the transformers backend, where its stateful layers ({min(layer_types)}) mix "
-            "up the requests of a batch: use a vLLM with native support for it, without --model-impl transformers"
-        )
