@@ -48,8 +48,8 @@ pip install --no-deps -r requirements/cuda-without-torch.txt .
 ```
 
 This leaves torch, torchvision, torchaudio, Triton, NCCL and the CUDA libraries alone, and installs the locked versions
-of everything else, including NumPy. torch must be 2.11 or newer and built for CUDA 13. `pip check` then reports vLLM's
-pin of torch, which does no harm: vLLM's kernels use torch's stable ABI. Two features need more, and are refused without:
+of everything else, including NumPy. torch must be 2.11 or newer and built for CUDA 13. pip then complains about vLLM's
+pin of torch, which does no harm: vLLM's kernels use torch's stable ABI. Two features need more, or are refused:
 
 | feature | needs | get it with |
 |---|---|---|
@@ -66,9 +66,10 @@ last release is 0.32.0. `make setup` and the image accept only the wheels whose 
 ## Models
 
 The daemon accepts any MoE model that uses vLLM's common MoE layer and has a safetensors checkpoint, with per-expert or
-fused tensors. There is no list of model names. Instead, each rank runs an *expert verification* at startup, which takes
+fused tensors. To prove that it can recover the model, each rank runs an *expert verification* at startup, which takes
 hundredths of a second. It reloads one expert of each kind of layer from a peer, from host memory and from the
-checkpoint, and checks its output. A model that fails is refused, with the reason.
+checkpoint, and checks its output. A model that fails is refused, with the reason. Only
+[tensor parallelism](features/tensor-parallelism.md) is limited to a list of architectures.
 
 - On CPU, GLM-4.7-Flash, LFM2 and DeepSeek models without YaRN differ from `vllm serve --enforce-eager`, whose rotary
   embedding kernel is wrong for them. Stock vLLM matches with
@@ -89,7 +90,7 @@ cache. `--max-num-batched-tokens` may have to be smaller than in the command.
 
 | model | GPUs | source | result | weights | losses | fits |
 |---|---|---|---|---|---|---|
-"""  # noqa: E501
+"""
 
 
 def render() -> str:

@@ -43,6 +43,9 @@ def parse_command(line: str) -> argparse.Namespace:
 
 VLLM_FLAGS = {
     "--max-model-len",
+    "--enable-auto-tool-choice",
+    "--tool-call-parser",
+    "--reasoning-parser",
     "--max-num-batched-tokens",
     "--enforce-eager",
     "--gpu-memory-utilization",

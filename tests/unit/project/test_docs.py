@@ -73,7 +73,7 @@ VLLM_FLAGS_IN_PROSE = {
     "--moe-backend", "--no-enable-flashinfer-autotune", "--no-enforce-eager", "--no-numa-bind",
     "--no-swa-bounded-replay", "--numa-bind", "--offload-group-size", "--otlp-traces-endpoint",
     "--per-request-spec-decode-metrics", "--prefix-match-unit", "--revision", "--root-path", "--scheduling-policy",
-    "--stream-interval", "--tokenizer", "--tool-server", "--trust-remote-code",
+    "--stream-interval", "--tokenizer", "--tool-server", "--trust-remote-code", "--reasoning-parser",
 }  # fmt: skip
 """vLLM flags that the manual mentions. Contract tests and vLLM's own parser check that they exist."""
 VLLM_FLAGS = {
