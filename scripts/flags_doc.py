@@ -13,11 +13,9 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 # ruff: noqa: E402
 
-from bench.chaos.benchmark import make_parser as chaos_parser
-from bench.gpu_drill.benchmark import make_parser as gpu_drill_parser
-from bench.recovery.benchmark import make_parser as bench_parser
 from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.settings.schema import BUNDLED_FLAGS
+from elastic_daemon.settings.vllm_flag_names import ALL_FLAGS
 from elastic_daemon.settings.vllm_flags import (
     DAEMON_FLAGS,
     FLAG_PREREQUISITES,
@@ -32,17 +30,13 @@ from elastic_daemon.settings.vllm_flags import (
     UnsupportedFlag,
 )
 from scripts.generated_page import page, paragraph, table, write_or_check
-from watchdog.cli import make_parser as watchdog_parser
 
 TARGET = ROOT / "docs" / "flags.md"
 
 DAEMON_TEST_DIRS = ("tests/e2e", "tests/chaos")
 EXCLUDED_TESTS = {
     "tests/e2e/cli/test_startup_errors.py",  # Its flags are meant to be refused.
-    "tests/e2e/systemd_container.py",  # These four pass flags to systemctl or stock vLLM.
-    "tests/e2e/systemd/test_units.py",
-    "tests/e2e/systemd/test_upgrade_from_release.py",
-    "tests/e2e/disaggregated.py",
+    "tests/e2e/disaggregated.py",  # It passes flags to stock vLLM.
 }
 
 INTRO = """
@@ -81,11 +75,9 @@ def serve_flags() -> set[str]:
 
 def tested_flags() -> set[str]:
     """Return the flags with which end-to-end and chaos tests start a daemon."""
-    parsers = (make_parser(), watchdog_parser(), bench_parser(), chaos_parser(), gpu_drill_parser())
-    unrelated = flags_of(*parsers) - serve_flags() - {"--tensor-parallel-size"}  # `plan` has this vLLM flag too.
     paths = (path for directory in DAEMON_TEST_DIRS for path in (ROOT / directory).rglob("*.py"))
     included = (path for path in paths if path.relative_to(ROOT).as_posix() not in EXCLUDED_TESTS)
-    return {flag for path in included for flag in _flags_in(path)} - unrelated
+    return {flag for path in included for flag in _flags_in(path)} & (ALL_FLAGS | serve_flags())
 
 
 def _flags_in(path: Path) -> Iterator[str]:

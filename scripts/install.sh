@@ -29,7 +29,6 @@ DOCDIR="$PREFIX/share/doc/elastic-daemon"
 CONFDIR="$SYSCONFDIR/elastic-daemon"
 OWN_VENV="$PREFIX/lib/elastic-daemon/venv"
 GPU_NODES="$PREFIX/lib/elastic-daemon/make-gpu-nodes"
-LEFTOVERS="$PREFIX/lib/elastic-daemon/end-leftovers"
 UNITS=(elastic-daemon.service elastic-watchdog.service elastic-gpu-nodes.service elastic-agent.service
   elastic-gateway.service)
 RELOAD="$UNITDIR/elastic-daemon.service.d/notify-reload.conf"
@@ -126,7 +125,6 @@ install_all() {
   put_completions elastic-daemon elastic_daemon.cli "$runnable"
   put_completions elastic-watchdog watchdog.cli "$runnable"
   put 0755 systemd/make-gpu-nodes.sh "$GPU_NODES"
-  put 0755 systemd/end-leftovers.sh "$LEFTOVERS"
   for unit in "${UNITS[@]}"; do put_rendered 0644 "systemd/$unit" "$UNITDIR/$unit"; done
   remove_drop_in
   if ((${SYSTEMD:-0} >= 253)); then put 0644 systemd/notify-reload.conf "$RELOAD"; fi
@@ -157,7 +155,7 @@ EOT
 # Remove only what was installed. Configuration, state and caches stay.
 uninstall_all() {
   local target directory
-  rm -f "$DESTDIR$BINDIR/elastic-daemon" "$DESTDIR$BINDIR/elastic-watchdog" "$DESTDIR$GPU_NODES" "$DESTDIR$LEFTOVERS" \
+  rm -f "$DESTDIR$BINDIR/elastic-daemon" "$DESTDIR$BINDIR/elastic-watchdog" "$DESTDIR$GPU_NODES" \
     "${UNITS[@]/#/$DESTDIR$UNITDIR/}" "$DESTDIR$SYSUSERSDIR/elastic-daemon.conf" "$DESTDIR$TMPFILESDIR/elastic-daemon.conf"
   remove_drop_in
   remove_documents

@@ -64,7 +64,6 @@ class RandomOperator:
             (f"{rank}/exclude", {}),
             *[(f"{rank}/release", {})] * 3,
             ("/automation", {"enabled": self.rng.random() < 0.8}),
-            ("/upgrade", {}),
         ]
         return self.rng.choice(operations)
 

@@ -122,10 +122,6 @@ async def cancel_tasks(*tasks: asyncio.Task[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def get_rank_pids(daemon: DaemonHandle) -> dict[int, list[int]]:
-    return {row["rank"]: row["pids"] for row in (await daemon.health())["ranks"]}
-
-
 def get_master_pid(daemon: DaemonHandle) -> int:
     assert daemon.process is not None
     return daemon.process.pid

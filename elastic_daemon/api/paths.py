@@ -18,7 +18,7 @@ READ_PATHS = PROBE_PATHS | {
 """Read-only with any method. vLLM's `/is_scaling_elastic_ep` is a POST."""
 RESTRICTED_PATHS = frozenset({"/experts/verify", "/diagnostics"})
 """Read-only, but for admins, because they slow down serving or show the settings."""
-CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/autoscale", "/reload", "/upgrade"}
+CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/autoscale", "/reload"}
 CONTROL_TEMPLATES = frozenset({
     "/operations/{operation}", "/dashboard/{file}", "/gpus/{uuid}/release",
     "/ranks/{rank}/exclude", "/ranks/{rank}/drain", "/ranks/{rank}/release",

@@ -5,7 +5,6 @@ This module imports little, so that signals and a broken installation are handle
 
 from __future__ import annotations
 
-import os
 import sys
 from typing import TYPE_CHECKING
 
@@ -13,9 +12,6 @@ from elastic_daemon.errors import ElasticError, explain_import_errors, require_o
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-
-SERVICE_COMMANDS = ("serve", "agent")
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -36,11 +32,11 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 def _set_up_process() -> None:
     from watchdog.system.import_path import prevent_shadowing_in_children
-    from watchdog.system.stop_signals import defer_stop_signal, exit_on_stop_signal
+    from watchdog.system.stop_signals import RESTART_SIGNAL, exit_on_stop_signal
 
     command = next((word for word in sys.argv[1:] if word != "--"), None)
-    if command == "serve" and "INVOCATION_ID" in os.environ and "RUNTIME_DIRECTORY" in os.environ:
-        defer_stop_signal()  # under systemd, the daemon of a live restart may be running, and must stop gracefully
-    if command in SERVICE_COMMANDS:
+    if command == "serve":
+        exit_on_stop_signal(RESTART_SIGNAL)
+    elif command == "agent":
         exit_on_stop_signal()
     prevent_shadowing_in_children("elastic_daemon", "watchdog")

@@ -17,7 +17,6 @@ from watchdog.system.text_files import expand_user_path
 
 CLIENT_COMMANDS: Final = frozenset({
     "status", "events", "bundle", "scale", "drain", "exclude", "release", "automation", "autoscale", "reload",
-    "upgrade",
 })  # fmt: skip
 
 Subparsers = argparse._SubParsersAction  # argparse has no public name for this type
@@ -104,13 +103,6 @@ RELOAD_EXAMPLES = f"""\
 examples:
   elastic-daemon reload                                  after editing the settings or a key file
 It prints the settings that were applied, and those that need a restart. Invalid settings change nothing.
-{OPERATION_EXIT_HELP}"""
-
-UPGRADE_EXAMPLES = f"""\
-examples:
-  elastic-daemon upgrade                                 after installing another version
-Ranks keep their weights, and no request is lost. Ranks and front end run the old code until the service restarts.
-The upgrade is rejected if the protocols of the two versions differ.
 {OPERATION_EXIT_HELP}"""
 
 
@@ -206,9 +198,8 @@ def _add_operation_commands(commands: Subparsers[argparse.ArgumentParser]) -> No
     autoscale = add_command(commands, "autoscale", "show, pause or resume autoscaling", AUTOSCALE_EXAMPLES)
     for parser in (automation, autoscale):
         parser.add_argument("switch", nargs="?", choices=("on", "off"), help="default: show the current state")
-    upgrade = add_command(commands, "upgrade", "switch the supervisor to the installed version", UPGRADE_EXAMPLES)
     reload = add_command(commands, "reload", "read the settings again, and report what changed", RELOAD_EXAMPLES)
-    for parser in (automation, autoscale, reload, upgrade):
+    for parser in (automation, autoscale, reload):
         add_connection_arguments(parser)
         parser.add_argument("--json", action="store_true", help="print the raw response")
 

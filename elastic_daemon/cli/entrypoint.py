@@ -3,13 +3,10 @@
 Commands are imported on use, because `serve` and `agent` import most of the daemon and `plan` imports numpy.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from elastic_daemon.cli.client_arguments import CLIENT_COMMANDS, make_client_parser
 from elastic_daemon.errors import ConfigError, ElasticError, explain_import_errors
@@ -17,9 +14,6 @@ from watchdog.system.completion import generate_completion
 from watchdog.system.exit import exit_process
 from watchdog.system.joined_flags import describe_joined_flag
 from watchdog.system.terminal import escape_unencodable_output, print_error
-
-if TYPE_CHECKING:
-    from elastic_daemon.cli.commands.serve_or_config import ServeFunction
 
 MISSING_COMMAND_HELP = """\
 elastic-daemon: a command is required. To get started:
@@ -36,8 +30,8 @@ GC_THRESHOLD = 100_000
 UNUSED_HTTP_MODULES = ("httpx._main", "httpcore._sync.http2", "httpcore._async.http2")
 
 
-def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) -> None:
-    """Run a command and exit with its status. `serve` replaces `run_serve`, in a daemon that is already running."""
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run a command and exit with its status."""
     escape_unencodable_output()
     argv = list(sys.argv[1:] if argv is None else argv)
     if argv[:1] == ["--"]:  # only some Python versions accept it in argparse
@@ -50,7 +44,7 @@ def main(argv: Sequence[str] | None = None, serve: ServeFunction | None = None) 
                 sys.stderr.write(MISSING_COMMAND_HELP)
                 code = 2
             else:
-                code = _run_client_command(argv) if argv[0] in CLIENT_COMMANDS else _run_command(argv, serve)
+                code = _run_client_command(argv) if argv[0] in CLIENT_COMMANDS else _run_command(argv)
                 sys.stdout.flush()
     except ElasticError as error:
         print_error(f"elastic-daemon: {error}")
@@ -88,14 +82,14 @@ def _run_client_command(argv: list[str]) -> int:
     return OPERATION_COMMANDS[args.command](args)
 
 
-def _run_command(argv: list[str], serve: ServeFunction | None) -> int:
+def _run_command(argv: list[str]) -> int:
     from elastic_daemon.cli.arguments import make_parser
 
     parser = make_parser()
     if argv[0] in VLLM_FLAG_COMMANDS:
         from elastic_daemon.cli.commands.serve_or_config import run_serve_or_config
 
-        return run_serve_or_config(parser, argv, serve)
+        return run_serve_or_config(parser, argv)
     args = parser.parse_args(argv)
     if args.command == "completion":
         sys.stdout.write(generate_completion(parser, args.shell))

@@ -18,6 +18,7 @@ from watchdog.system.linux import pidfd_open
 
 log = structlog.get_logger(__name__)
 
+LOG_ENV_VARS = ("ELASTIC_LOG_LEVEL", "ELASTIC_LOG_FORMAT")
 CONTAINER_FILES = ("/.dockerenv", "/run/.containerenv")
 """Marker files of Docker and Podman. Kubernetes sets an environment variable instead."""
 
@@ -54,8 +55,7 @@ def reset_signals() -> None:
     """Reset inherited signal state: an ignored SIGCHLD breaks waitpid, and a blocked SIGALRM breaks deadlines."""
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    deferred = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}  # a successor keeps these blocked until it has handlers
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, signal.valid_signals() - deferred)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
 
 
 def use_utf8_in_children() -> None:

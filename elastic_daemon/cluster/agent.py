@@ -123,7 +123,7 @@ class Agent:
         self._logged_error: str | None = None
         self._logged_errors: set[str] = set()
         self._reported_watchdog = m.NodeWatchdogStatus()
-        self._has_join_config = self._joined = False
+        self._has_join_config = self._joined = self._has_ever_joined = False
         self._verdicts_resent = False  # to the current supervisor
         self._stop_requested_at: float | None = None
         self._drain_deadline = 0.0  # set by a daemon that is shutting down
@@ -312,12 +312,12 @@ class Agent:
                 self._head_timeout_s = message.head_timeout_s if own_timeout_s is None else own_timeout_s
                 self._tasks.spawn(self._join(message))  # in the background, so that fences do not wait for the model
             case m.JoinRejected(reason, final):
-                if final:
-                    return self._stop(ConfigError.exit_code, reason)
+                if final:  # if the head was upgraded, a restart with the installed code may help
+                    return self._stop(1 if self._has_ever_joined else ConfigError.exit_code, reason)
                 self._log_unreachable(reason)
                 raise ConnectionRefusedError(reason)
             case m.JoinAccepted():
-                self._joined = True
+                self._joined = self._has_ever_joined = True
                 self._announce_leave()  # a new supervisor does not know of it
             case m.HeadHeartbeat(unready_reason, moves_pending, client_policy):
                 self._unready_reason, self._moves_pending = unready_reason, moves_pending

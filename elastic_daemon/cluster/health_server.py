@@ -30,7 +30,7 @@ class HealthServer:
             self._listener = bind_listener("::", port)
         except StartError as error:
             raise StartError(f"cannot listen on --health-port {port}: {error.__cause__}") from error
-        installation = compatibility.describe()  # of the running code, even after an upgrade on disk
+        installation = dict(compatibility.describe_running())
         app = FastAPI(openapi_url=None)
 
         @app.get("/livez")

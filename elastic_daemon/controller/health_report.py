@@ -30,7 +30,7 @@ class WatchdogView:
 
 @dataclass(frozen=True)
 class BuildView:
-    """What serves. After a live upgrade, ranks and front end still run `engine_version`. "" is not yet known."""
+    """What serves. `engine_version` is that of the front end, and so equals `version`. "" is not yet known."""
 
     version: str = __version__
     engine_version: str = ""

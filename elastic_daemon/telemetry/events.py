@@ -20,7 +20,7 @@ WARNING_EVENTS: Final = frozenset({
     "gpus_unknown", "gpus_unread", "host_copies_dropped", "host_lost", "host_refused", "host_silent", "operation_ended",
     "quiesce_overdue", "rank_excluded", "rank_fault", "rank_left_out", "rank_stays", "rank_waits_for_gpu",
     "regroup_failed", "reload_failed", "runtime_dir_lost", "spread_late", "standstill", "start_outlasts_hold",
-    "supervisor_replaced", "supervisor_stalled", "target_ignored", "upgrade_failed", "verdict", "verdict_reconsidered",
+    "supervisor_replaced", "supervisor_stalled", "target_ignored", "verdict", "verdict_reconsidered",
     "verdict_refused", "watchdog_down", "leader_deposed", "kubernetes_api_failed", "host_leave_refused",
     "host_eviction_refused", "host_not_replaced", "kv_transfer_abandoned", "autoscale_blocked", "audit_inconclusive",
     "weights_differ",

@@ -137,7 +137,7 @@ class FrontendSettings:
     queue. `max_body_bytes`, `max_request_cpu_s`, `max_request_memory_bytes`, `log_level` and `ignore_rank_header`
     mirror the daemon's settings.
 
-    `in_handover` tells gateways that a standby takes over as soon as their requests have left. With `hosts_key`,
+    `in_handover` tells gateways that the next head takes over as soon as their requests have left. With `hosts_key`,
     the gateways of worker nodes may connect.
     """
 

@@ -1,4 +1,4 @@
-"""Packets between the master process and a supervisor, or a successor on its own connection during an upgrade."""
+"""Packets between the master process and a supervisor."""
 
 from dataclasses import dataclass
 
@@ -50,49 +50,6 @@ class RuntimeDirStatus:
     error: str | None
 
 
-@dataclass(frozen=True)
-class StartUpgrade:
-    """Start a successor from the installed code, which must have this protocol `fingerprint`. The reply is the
-    successor's `SuccessorReady` or `UpgradeRejected`."""
-
-    fingerprint: str
-
-
-@dataclass(frozen=True)
-class SteppedDown:
-    """The supervisor is done, and the successor may replace it."""
-
-
-@dataclass(frozen=True)
-class SuccessorReady:
-    """A successor of this `version` can take over once the supervisor steps down."""
-
-    version: str
-
-
-@dataclass(frozen=True)
-class UpgradeRejected:
-    """The `reason` why a successor cannot take over, or why a supervisor cannot be replaced."""
-
-    wire_tag = "Unfit"
-    reason: str
-
-
-@dataclass(frozen=True)
-class ReplaceSupervisor:
-    """The service was restarted: reload the settings and upgrade to the installed code. The reply is `SteppedDown`, or
-    `UpgradeRejected` if the ranks must restart too."""
-
-
-@dataclass(frozen=True)
-class ActivateSuccessor:
-    """Tells the successor that the previous supervisor has exited."""
-
-
-FromSupervisor = (
-    SupervisorHeartbeat | Notify | CheckRuntimeDir | UsePlainPath | SighupHandled | DaemonExiting
-    | StartUpgrade | SteppedDown | SuccessorReady | UpgradeRejected
-)  # fmt: skip
-FromMaster = RuntimeDirStatus | SuccessorReady | UpgradeRejected | ReplaceSupervisor | ActivateSuccessor
+FromSupervisor = SupervisorHeartbeat | Notify | CheckRuntimeDir | UsePlainPath | SighupHandled | DaemonExiting
 FROM_SUPERVISOR: Decoder[FromSupervisor] = Decoder(FromSupervisor)
-FROM_MASTER: Decoder[FromMaster] = Decoder(FromMaster)
+FROM_MASTER: Decoder[RuntimeDirStatus] = Decoder(RuntimeDirStatus)

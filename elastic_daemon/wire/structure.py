@@ -1,7 +1,7 @@
 """Describes the serialized structure of messages: wire tags, field names and types, and enum values.
 
 Messages carry no version, so two versions are compared by this structure. Module paths do not count, nor do class names
-other than tags, so code can move without forcing a restart.
+other than tags, so code can move without making nodes incompatible.
 """
 
 import hashlib
@@ -14,8 +14,8 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from elastic_daemon.wire.codec import wire_tag
 
 
-def fingerprint(messages: Iterable[Any], untagged: Iterable[Any], constants: Iterable[int]) -> str:
-    structure = [*map(describe_messages, messages), *map(describe_type, untagged), *map(str, constants)]
+def fingerprint(messages: Iterable[Any], constants: Iterable[int]) -> str:
+    structure = [*map(describe_messages, messages), *map(str, constants)]
     return hashlib.sha256("\n".join(structure).encode()).hexdigest()
 
 

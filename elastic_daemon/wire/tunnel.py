@@ -46,7 +46,7 @@ class ServerState(IntEnum):
     READY = 1  # also during a recovery
     UNAVAILABLE = 2  # it is starting, or has too few ranks
     STOPPING = 3  # running requests may finish
-    HANDING_OVER = 4  # a standby takes over as soon as they have left
+    HANDING_OVER = 4  # the next head takes over as soon as they have left
 
     @property
     def label(self) -> str:

@@ -136,7 +136,7 @@ class ModelInfo:
     `kv_pool_refusal` says why this configuration cannot use the KV pool. A rank's KV cache takes `kv_bytes_per_token`
     over all its shards, and `kv_cache_bytes` in total; both are 0 if unknown. `kv_offload_bytes` is a rank's
     `--kv-offloading-size`, which its segment of the pool also provides. `config_digest` covers what determines
-    the answers besides the tensors. `release` and `vllm_version` name the code that ranks and front end run.
+    the answers besides the tensors. `vllm_version` is the one that ranks and front end run.
     """
 
     model: str
@@ -154,7 +154,6 @@ class ModelInfo:
     kv_cache_bytes: int = field(default=0, compare=False)
     kv_offload_bytes: int = field(default=0, compare=False)
     config_digest: str = field(default="", compare=False)
-    release: str = field(default="", compare=False)
     vllm_version: str = field(default="", compare=False)
 
     def identify_weights(self, tensors_digest: str) -> str:

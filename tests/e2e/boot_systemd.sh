@@ -64,6 +64,7 @@ END
 mkdir old
 pivot_root . old
 umount -l /old
+mount --make-rshared /  # as on a real machine, or a service would not see its credentials
 ip link set lo up
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin container=test SYSTEMD_GENERATOR_PATH=/run/nothing \
   SYSTEMD_UNIT_PATH=/etc/systemd/system:/run/systemd/system:/usr/local/lib/systemd/system:/run/base \

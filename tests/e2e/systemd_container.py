@@ -26,7 +26,7 @@ from tests.support import proc, tools
 from watchdog.simulator.library import build_dir, build_libraries
 
 ROOT = Path(__file__).resolve().parents[2]
-DAEMON = "elastic-daemon.service"
+DAEMON, AGENT, GATEWAY = "elastic-daemon.service", "elastic-agent.service", "elastic-gateway.service"
 UNSHARE = "unshare --pid --fork --kill-child --mount --cgroup --uts --ipc --net"
 PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 LIBRARIES = "LD_LIBRARY_PATH=/opt/python/lib"
@@ -180,15 +180,15 @@ class SystemdContainer:
         """Translate a path in the container to one outside."""
         return Path(f"/proc/{self.pid}/root{path}")
 
-    def processes(self) -> dict[int, str]:
-        """Return the title of each process of the daemon's service, by its pid outside the container."""
-        group = self._cgroup / "system.slice" / DAEMON / "cgroup.procs"
+    def processes(self, unit: str = DAEMON) -> dict[int, str]:
+        """Return the title of each process of a service, by its pid outside the container."""
+        group = self._cgroup / "system.slice" / unit / "cgroup.procs"
         pids = [int(pid) for pid in group.read_text().split()] if group.exists() else []
         titles = {pid: proc.read(pid, "cmdline").strip("\0").replace("\0", " ") for pid in pids}
         return {pid: title.removeprefix("elastic-daemon: ") for pid, title in titles.items() if title}
 
-    def ranks(self) -> list[int]:
-        return sorted(pid for pid, title in self.processes().items() if title.startswith("rank "))
+    def ranks(self, unit: str = DAEMON) -> list[int]:
+        return sorted(pid for pid, title in self.processes(unit).items() if title.startswith("rank "))
 
     def control(self, path: str) -> Any:
         """GET a route on the supervisor's Unix socket."""

@@ -9,14 +9,16 @@ import signal
 from typing import Final
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+RESTART_SIGNAL: Final = signal.SIGUSR2
+"""Stops a daemon that will be started again at once. Its unit names it in RestartKillSignal=."""
 
 _deferring = False
 _deferred: signal.Signals | None = None
 
 
-def exit_on_stop_signal() -> None:
-    """Exit with status 0 on a stop signal, until `defer_stop_signal` is called."""
-    for number in STOP_SIGNALS:
+def exit_on_stop_signal(*more: signal.Signals) -> None:
+    """Exit with status 0 on a stop signal or one of `more`, until `defer_stop_signal` is called."""
+    for number in (*STOP_SIGNALS, *more):
         signal.signal(number, _on_signal)
 
 

@@ -1,4 +1,4 @@
-"""Routes for operators: scaling, actions on ranks and GPUs, automation, autoscaling, reloads and upgrades."""
+"""Routes for operators: scaling, actions on ranks and GPUs, automation, autoscaling and reloads."""
 
 import time
 from dataclasses import asdict
@@ -7,7 +7,6 @@ from typing import Any, Protocol
 
 from fastapi import APIRouter, Request
 from fastapi.responses import JSONResponse
-from starlette.background import BackgroundTask
 
 from elastic_daemon.api.error_responses import bad_request, error_body, error_response, not_found, unavailable
 from elastic_daemon.api.no_source_reads import NoSourceLookupRoute
@@ -17,7 +16,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.state import TRANSITION_PHASES, Phase
-from elastic_daemon.errors import ConfigError, OperationUnavailable, StartError
+from elastic_daemon.errors import ConfigError, OperationUnavailable
 
 MAX_RANK_DIGITS = 6
 
@@ -42,16 +41,12 @@ class OperatorPlane(Protocol):
     def health(self) -> HealthView: ...
     def set_automation(self, enabled: bool) -> None: ...
     def set_autoscale(self, enabled: bool) -> None: ...
-    def step_down(self) -> None: ...
 
     def release_gpu(self, uuid: str) -> str:
         """Return the GPU's full UUID. Raise LookupError for an unknown GPU."""
 
     async def reload(self) -> dict[str, Any]:
         """Return what changed, once it is in effect. Raise ConfigError."""
-
-    async def upgrade(self) -> str:
-        """Return the version of the successor, which takes over after `step_down`. Raise StartError."""
 
 
 def make_operator_router(plane: OperatorPlane) -> APIRouter:
@@ -137,16 +132,6 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
             return JSONResponse(await plane.reload())
         except ConfigError as error:
             return bad_request(f"nothing was changed: {error}")
-
-    @router.post("/upgrade")
-    async def upgrade() -> JSONResponse:
-        """Replace the supervisor with the installed version. Ranks, the front end and requests keep running."""
-        try:
-            version = await plane.upgrade()
-        except StartError as error:
-            return error_response(409, "ConflictError", str(error))
-        message = f"version {version} is taking over; ranks keep running"
-        return JSONResponse({"message": message, "version": version}, background=BackgroundTask(plane.step_down))
 
     return router
 

@@ -17,13 +17,12 @@ import structlog
 
 from elastic_daemon import __version__
 from elastic_daemon.api.listeners import bind_listener
-from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
+from elastic_daemon.cli.process_setup import LOG_ENV_VARS, export_log_settings, prepare_process
 from elastic_daemon.cluster.agent import Agent, AgentConfig
 from elastic_daemon.cluster.client_ports import ClientPorts, PortsConfig
 from elastic_daemon.cluster.health_server import HealthServer
 from elastic_daemon.cluster.rank_proxy import HeadAddress, RankProxy
 from elastic_daemon.errors import NETWORK_DOWN_ERRNOS, ConfigError
-from elastic_daemon.head.master.upgrade import EXPORTED_ENV_VARS
 from elastic_daemon.head.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
 from elastic_daemon.node.network import find_interface, get_source_address
 from elastic_daemon.node.processes.launcher import warn_if_no_home
@@ -71,7 +70,7 @@ class AgentOptions:
 def run_agent(args: argparse.Namespace) -> int:
     reserve_title_space()
     # Ignore other variables: they may configure a daemon on the same machine.
-    environ = {name: os.environ[name] for name in EXPORTED_ENV_VARS if name in os.environ}
+    environ = {name: os.environ[name] for name in LOG_ENV_VARS if name in os.environ}
     flags = {name: value for name in SHARED_SETTINGS if (value := getattr(args, name)) is not None}
     settings = SettingsSources(flags, environ).load().settings
     options = AgentOptions(args.once, args.drain_timeout, args.head_timeout, args.health_port)

@@ -1,4 +1,4 @@
-"""The commands that change a running daemon, such as `scale`, `drain` and `upgrade`.
+"""The commands that change a running daemon, such as `scale`, `drain` and `reload`.
 
 An operation is submitted without waiting and then polled, which shows progress and tolerates a broken connection.
 Progress goes to standard error and the result to standard output.
@@ -29,7 +29,6 @@ UNREACHABLE_TIMEOUT_S = 30.0
 """How long the daemon may be unreachable during polling."""
 
 RELOAD_TIMEOUT_S = 20.0
-UPGRADE_TIMEOUT_S = 90.0
 """Includes the new supervisor's imports."""
 
 EXIT_FAILED = 1
@@ -97,11 +96,6 @@ def _format_reload(result: Mapping[str, Any]) -> str:
     return f"applied: {applied or 'no change'}{pending}"
 
 
-def run_upgrade(args: argparse.Namespace) -> int:
-    response = admin_request(DaemonEndpoint.from_arguments(args), "/upgrade", {}, UPGRADE_TIMEOUT_S)
-    return _print_response(response, args.json, lambda body: body["message"])
-
-
 OPERATION_COMMANDS: dict[str, Callable[[argparse.Namespace], int]] = {
     "scale": run_scale,
     "drain": run_drain_or_exclude,
@@ -110,7 +104,6 @@ OPERATION_COMMANDS: dict[str, Callable[[argparse.Namespace], int]] = {
     "automation": run_automation,
     "autoscale": run_autoscale,
     "reload": run_reload,
-    "upgrade": run_upgrade,
 }
 
 

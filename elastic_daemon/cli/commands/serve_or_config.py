@@ -3,7 +3,7 @@
 import argparse
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from elastic_daemon.cli.commands.config import show_config
@@ -14,8 +14,6 @@ from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.resolve import add_config_locations
 from elastic_daemon.settings.sources import SettingsSources
 
-ServeFunction = Callable[[SettingsSources], int]
-
 NON_SETTING_ARGS = ("command", "print_config", "json")
 
 HEAD_ONLY_SETTINGS = frozenset(
@@ -23,7 +21,7 @@ HEAD_ONLY_SETTINGS = frozenset(
 )
 
 
-def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], serve: ServeFunction | None) -> int:
+def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str]) -> int:
     """Run one of the two commands that also accept vLLM's flags."""
     command, *words = argv
     own_flags = daemon_flags(parser, command)
@@ -34,25 +32,20 @@ def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str], serve:
     if parsed.model is not None:
         args.model = parsed.model
     show_only = command == "config" or "print_config" in args
-    try:
-        sources = _build_sources(args, engine_flags)
-        if (multinode := _apply_multinode_flags(args, engine_flags)) is not None:
-            sources = replace(_build_sources(args, multinode.other_flags), consumed_flags=multinode_flags())
-        loaded = sources.load()
-    except ConfigError:
-        if not show_only and serve is None:
-            _drain_previous_daemon()
-        raise
+    sources = _build_sources(args, engine_flags)
+    if (multinode := _apply_multinode_flags(args, engine_flags)) is not None:
+        sources = replace(_build_sources(args, multinode.other_flags), consumed_flags=multinode_flags())
+    loaded = sources.load()
     if multinode is not None and multinode.is_worker:
         if not show_only:
             return run_worker_node(multinode, args)
     elif (index := parsed.model_candidate) is not None and "model" not in loaded.explicit:
-        return run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]], serve)
+        return run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]])
     if show_only:
         return show_config(loaded, as_json="json" in args)
     from elastic_daemon.cli.commands.serve import run_serve
 
-    return (serve or run_serve)(sources)
+    return run_serve(sources, loaded)
 
 
 def run_worker_node(multinode: MultiNodeArgs, args: argparse.Namespace) -> int:
@@ -112,11 +105,3 @@ def _apply_multinode_flags(args: argparse.Namespace, engine_flags: Sequence[str]
         # The daemon's own flags take precedence over vLLM flags from the file or the environment.
         vars(args).update(derived if on_command_line else derived | vars(args))
     return multinode
-
-
-def _drain_previous_daemon() -> None:
-    """Gracefully stop a daemon that outlived a service restart with invalid settings, so that it loses no request."""
-    from elastic_daemon.head.master.systemd_shim import find_service_context, stop_detached_daemon
-
-    if (service := find_service_context(os.environ)) is not None:
-        stop_detached_daemon(service, os.environ)

@@ -68,9 +68,7 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
         return Group(_render_header(body), Text("for details, set ELASTIC_API_KEY to one of the daemon's keys"))
     parts: list[Text | Table] = [_render_header(body), _render_summary(body)]
     if version := body.get("version"):
-        engine = body["engine_version"]
-        older = f" (ranks and front end: {engine})" if engine not in (None, version) else ""
-        parts.append(Text(f"version {version}{older}, weights {_or_dash(body['weights'])}"))
+        parts.append(Text(f"version {version}, weights {_or_dash(body['weights'])}"))
     if pending := body.get("needs_restart"):
         parts.append(Text(f"changed settings that need a restart: {', '.join(pending)}", style="yellow"))
     if autoscale := body.get("autoscale"):

@@ -1,1 +1,1 @@
-"""The master process: supervisor failover, live upgrades and systemd integration."""
+"""The master process, which keeps a supervisor running."""

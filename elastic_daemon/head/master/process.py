@@ -5,6 +5,7 @@ and keep serving meanwhile. The master process does little, so that little can f
 supervisor, and the supervisor's notifications to systemd, which accepts them from one process only.
 """
 
+import contextlib
 import faulthandler
 import gc
 import os
@@ -13,48 +14,41 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import structlog
 
 from elastic_daemon.cluster.hub import NodeListener, make_hub_child
-from elastic_daemon.head.master.packets import receive_packet, try_send
-from elastic_daemon.head.master.shim_link import ShimLink, ShimRequest
 from elastic_daemon.head.master.signal_pipe import SignalPipe
-from elastic_daemon.head.master.upgrade import HandoffState, Successor
 from elastic_daemon.node.kv_pool.directory import PoolDirectory
 from elastic_daemon.node.processes.exit_status import describe_returncode, log_child_event
-from elastic_daemon.node.processes.fork import CONTROL_SIGNALS, Closable, ForkedProcess, block_control_signals, fork
+from elastic_daemon.node.processes.fork import CONTROL_SIGNALS, ForkedProcess, block_signals, fork
 from elastic_daemon.node.processes.launcher import ZygoteHandle, ZygoteProcess, become_subreaper, reap_orphans
 from elastic_daemon.node.processes.startup import disable_core_dumps
 from elastic_daemon.node.runtime.directory import RuntimeDir, RuntimePaths
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
+from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.master_messages import (
     FROM_SUPERVISOR,
+    MAX_PACKET_BYTES,
     CheckRuntimeDir,
     DaemonExiting,
-    FromMaster,
     Notify,
-    ReplaceSupervisor,
     RuntimeDirStatus,
     SighupHandled,
-    StartUpgrade,
-    SteppedDown,
-    SuccessorReady,
-    UpgradeRejected,
     UsePlainPath,
 )
 from watchdog.system import output
 from watchdog.system.child import Child, Exited, Hung, NotStarted, RestartPolicy, Started
 from watchdog.system.sd_notify import NotifyConfig, NotifySocket
-from watchdog.system.stop_signals import STOP_SIGNALS, take_deferred_stop_signal
+from watchdog.system.stop_signals import RESTART_SIGNAL, take_deferred_stop_signal
 
 log = structlog.get_logger(__name__)
 
-FORWARDED_SIGNALS: Final = CONTROL_SIGNALS
+FORWARDED_SIGNALS: Final = (*CONTROL_SIGNALS, RESTART_SIGNAL)
 POLL_INTERVAL_S: Final = 0.5
 
 SUPERVISOR_POLICY: Final = RestartPolicy(
@@ -69,16 +63,12 @@ SUPERVISOR_POLICY: Final = RestartPolicy(
 EXIT_INTERNAL_ERROR: Final = 70
 """The exit status of a supervisor that hit a bug and must be replaced (EX_SOFTWARE in sysexits.h)."""
 
-STEP_DOWN_TIMEOUT_S: Final = 5.0
-"""How long a supervisor may keep running once its successor is ready."""
-
 
 class SupervisorResources(NamedTuple):
     """The resources that a supervisor receives from the master process.
 
     `supervision` is systemd's notification config. `snapshot_record`, `events`, `recoveries` and `metrics` are shared
-    by all supervisors. `generation` counts the earlier ones. `ready_notified` is whether systemd knows that the daemon
-    serves. `is_upgrade` is whether the previous supervisor made room for this one.
+    by all supervisors. `generation` counts the earlier ones.
     """
 
     runtime: RuntimePaths
@@ -92,8 +82,6 @@ class SupervisorResources(NamedTuple):
     recoveries: SharedLog
     metrics: SharedRecord
     generation: int
-    ready_notified: bool
-    is_upgrade: bool = False
 
 
 class Master:
@@ -104,30 +92,25 @@ class Master:
         listeners: tuple[socket.socket, ...],
         *,
         node_listener: NodeListener | None = None,
-        environ: Mapping[str, str] | None = None,
         agent_pool: Child[subprocess.Popen[bytes]] | None = None,
-        shim: ShimLink | None = None,
         gpuless: bool = False,
         kv_pool: bool = False,
     ) -> None:
         """Initialize the runtime directory, or raise StartError, and start the zygote.
 
         Each forked supervisor calls `run_supervisor`, with `FORWARDED_SIGNALS` blocked. `listeners` are the public
-        sockets, and `node_listener` accepts worker nodes. `environ` is this process's initial environment.
-        `agent_pool` runs until the daemon begins to stop. `gpuless` is as for `ZygoteProcess`. `kv_pool` is whether to
-        provide the directory of the KV pool.
+        sockets, and `node_listener` accepts worker nodes. `agent_pool` runs until the daemon begins to stop. `gpuless`
+        is as for `ZygoteProcess`. `kv_pool` is whether to provide the directory of the KV pool.
         """
         self._run_supervisor = run_supervisor
         self._runtime = runtime
         self._listeners = listeners
-        self._environ = environ or {}
         self._fence = runtime.initialize()
         self._kv_pool_dir = PoolDirectory(runtime, wanted=kv_pool)
         self._snapshot_record, self._metrics = SharedRecord(), SharedRecord()
         self._events, self._recoveries = SharedLog(), SharedLog()
-        self._supervision = NotifyConfig.pop_from_env() if shim is None else shim.supervision
-        self._notify_socket = NotifySocket(self._supervision.address) if shim is None else shim
-        self._shim = shim
+        self._supervision = NotifyConfig.pop_from_env()
+        self._notify_socket = NotifySocket(self._supervision.address)
         become_subreaper()
         interface = None if node_listener is None else node_listener.interface
         self._zygote = ZygoteProcess(listeners, interface, runtime.scratch, gpuless)
@@ -141,8 +124,6 @@ class Master:
         self._generation = 0
         self._inherited_snapshot: bytes | None = None  # a supervisor has taken over once it has saved another
         self._exiting = False
-        self._successor: Successor | None = None
-        self._step_down_deadline: float | None = None
         self._stop_signal: signal.Signals | None = None
         self._sighup_at: float | None = None  # until a supervisor has acted on it, because it may revoke a key
         self._unsent_signals: list[signal.Signals] = []
@@ -160,8 +141,6 @@ class Master:
         while (code := self._poll_supervisor()) is None:
             self._forward_signals()
             self._receive_messages()
-            self._poll_shim()
-            self._poll_successor()
             self._check_runtime_dir()
             output.ensure_relay_running()
             self._poll_auxiliaries()
@@ -172,7 +151,7 @@ class Master:
     def _wait(self) -> None:
         """Wait for a signal, a message or a child's exit, but no longer than the next step is due."""
         poller = select.poll()
-        for source in (self._signals, self._link, self._shim):
+        for source in (self._signals, self._link):
             if source is not None:
                 poller.register(source, select.POLLIN)
         children = (self._supervisor, *self._auxiliaries.values())
@@ -184,9 +163,7 @@ class Master:
     @property
     def _known_pids(self) -> set[int]:
         """The children that their own handles reap."""
-        successor = None if self._successor is None else self._successor.process
-        children = (self._zygote, self._supervisor, successor, *self._auxiliaries.values())
-        return {child.pid for child in children if child is not None}
+        return {self._zygote.pid, *(child.pid for child in (self._supervisor, *self._auxiliaries.values()))}
 
     @property
     def _has_snapshot(self) -> bool:
@@ -196,11 +173,6 @@ class Master:
     @property
     def _is_stopping(self) -> bool:
         return self._exiting or self._stop_signal is not None
-
-    @property
-    def _is_ready_notified(self) -> bool:
-        """Whether systemd knows that the daemon serves, provided that it has ever served."""
-        return self._shim is None or self._shim.ready
 
     def _poll_supervisor(self) -> int | None:
         """Start, watch or replace the supervisor. Return the daemon's exit status once there is no replacement."""
@@ -223,21 +195,12 @@ class Master:
         return None
 
     def _spawn_supervisor(self) -> ForkedProcess:
-        """Activate the successor if one is ready, and otherwise fork a supervisor. Raise OSError."""
+        """Raise OSError."""
         self._inherited_snapshot = self._snapshot_record.read()  # read first: the supervisor may overwrite it at once
         self._runtime.release_stale_sockets()
-        if self._successor is not None and self._successor.activate():
-            process, self._link = self._successor.process, self._successor.link
-            self._successor = self._step_down_deadline = None
-            return process
-        self._cancel_upgrade()
         master_end, supervisor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with master_end, supervisor_end, block_control_signals():
-            masters_own: tuple[Closable, ...] = (
-                master_end,
-                self._signals,
-                *(() if self._shim is None else (self._shim,)),
-            )
+        with master_end, supervisor_end, block_signals(FORWARDED_SIGNALS):
+            masters_own = master_end, self._signals
             process = fork("supervisor", partial(self._supervise, supervisor_end), close=masters_own, run_atexit=True)
             self._link = socket.socket(fileno=master_end.detach())
         return process
@@ -259,7 +222,6 @@ class Master:
             self._recoveries,
             self._metrics,
             self._generation,
-            self._is_ready_notified,
         )
         return self._run_supervisor(resources)
 
@@ -276,29 +238,25 @@ class Master:
             self._queue_signal(self._stop_signal)
         if self._snapshot_record.read() != self._inherited_snapshot:
             self._supervisor.reset_backoff()
-        if self._successor is not None and isinstance(self._successor.reply, SuccessorReady):
-            log.info("upgraded", version=self._successor.reply.version)
-            self._supervisor.reset_backoff()
-            return None
-        self._cancel_upgrade()
         replaced = self._has_snapshot and self._supervisor.restart_delay_s is not None
         log.error("supervisor_died", status=describe_returncode(returncode), replaced=replaced)
         return None if replaced else 1
 
     def _queue_signal(self, number: signal.Signals) -> None:
         self._unsent_signals.append(number)
-        if number in STOP_SIGNALS:
-            self._stop_signal = number
-        else:
+        if number is signal.SIGHUP:
             self._sighup_at = time.monotonic()
+        else:
+            self._stop_signal = number
 
     def _forward_signals(self) -> None:
         while self._supervisor.process is not None and self._unsent_signals:
             self._supervisor.send_signal(self._unsent_signals.pop(0))
 
-    def _send(self, message: FromMaster) -> None:
+    def _send(self, message: RuntimeDirStatus) -> None:
         if self._link is not None:
-            try_send(self._link, message)
+            with contextlib.suppress(OSError):  # the supervisor may exit at any time
+                self._link.send(encode(message), socket.MSG_DONTWAIT)
 
     def _close_link(self) -> None:
         if self._link is not None:
@@ -306,7 +264,7 @@ class Master:
             self._link = None
 
     def _receive_messages(self) -> None:
-        while self._link is not None and (packet := receive_packet(self._link)) is not None:
+        while self._link is not None and (packet := _receive_packet(self._link)) is not None:
             if packet:
                 self._supervisor.heartbeat()
                 self._on_message(packet)
@@ -328,75 +286,6 @@ class Master:
                 self._sighup_at = None
             case DaemonExiting():
                 self._exiting = True
-            case StartUpgrade(fingerprint) if self._successor is None:
-                try:
-                    self._start_successor(fingerprint)
-                except OSError as error:  # a temporary shortage of memory or pids
-                    self._send(UpgradeRejected(f"the new supervisor cannot be started: {error.strerror}"))
-            case UpgradeRejected(reason) if self._shim is not None:
-                self._shim.reject_upgrade(reason)
-            case SteppedDown() if self._step_down_deadline is not None:
-                self._step_down_deadline = time.monotonic()
-
-    def _poll_shim(self) -> None:
-        if self._shim is None:
-            return
-        is_supervised = self._supervisor.process is not None
-        match self._shim.poll(serving=is_supervised and self._has_snapshot and not self._is_stopping):
-            case ShimRequest.RENEW if self._is_stopping:
-                self._shim.reject_upgrade("the daemon is stopping")
-            case ShimRequest.RENEW if not is_supervised:
-                self._shim.reject_upgrade("no supervisor is running")
-            case ShimRequest.RENEW:
-                self._send(ReplaceSupervisor())
-            case ShimRequest.STOP:
-                signal.raise_signal(signal.SIGTERM)
-
-    def _start_successor(self, fingerprint: str) -> None:
-        master_end, successor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        handoff = HandoffState(
-            os.getpid(),
-            str(self._runtime.path),
-            str(self._runtime.stable_path),
-            self._runtime.error,
-            self._listeners[0].fileno(),
-            self._zygote.pid,
-            self._zygote.socket.fileno(),
-            successor_end.fileno(),
-            self._supervision.address,
-            self._supervision.watchdog_s,
-            self._snapshot_record.fd,
-            self._events.fd,
-            self._recoveries.fd,
-            self._generation + 1,
-            self._is_ready_notified,
-            fingerprint,
-            tuple(listener.fileno() for listener in self._listeners[1:]),
-            self._metrics.fd,
-        )
-        with successor_end:
-            self._successor = Successor(handoff, master_end, self._environ, close=[self._signals])
-
-    def _poll_successor(self) -> None:
-        """Forward the successor's reply to the supervisor, and kill the supervisor once it has stepped down."""
-        if self._successor is None:
-            return
-        if self._is_stopping:  # do not kill the supervisor in the middle of a shutdown
-            self._cancel_upgrade()
-        elif self._step_down_deadline is not None:
-            if time.monotonic() >= self._step_down_deadline:
-                self._supervisor.send_signal(signal.SIGKILL)
-        elif (reply := self._successor.poll()) is not None:
-            self._send(reply)
-            if isinstance(reply, SuccessorReady):
-                self._step_down_deadline = time.monotonic() + STEP_DOWN_TIMEOUT_S
-            else:
-                self._cancel_upgrade()
-
-    def _cancel_upgrade(self) -> None:
-        if self._successor is not None:
-            self._successor.kill()
-        self._successor = self._step_down_deadline = None
 
     def _check_runtime_dir(self, *, requested: bool = False) -> None:
         previous_error = self._runtime.error
@@ -412,7 +301,6 @@ class Master:
             log_child_event(name, child.poll())
 
     def _shut_down(self, code: int) -> int:
-        self._cancel_upgrade()
         for child in self._auxiliaries.values():
             child.stop()
         self._zygote.kill()
@@ -421,6 +309,14 @@ class Master:
         self._runtime.close()
         for listener in self._listeners:
             listener.close()
-        if self._shim is not None:
-            self._shim.report_exit(code)
         return code
+
+
+def _receive_packet(link: socket.socket) -> bytes | None:
+    """Return the next packet, None if there is none yet, or b"" if the supervisor has closed the link."""
+    try:
+        return link.recv(MAX_PACKET_BYTES, socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return None
+    except ConnectionError:  # it exited with unread packets
+        return b""

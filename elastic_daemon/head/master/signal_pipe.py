@@ -1,4 +1,4 @@
-"""Signals as readable events, for the loops of the master process and the systemd shim."""
+"""Signals as readable events, for the loop of the master process."""
 
 import signal
 import socket

@@ -1,12 +1,11 @@
 """Acquires what the master process owns: the runtime directory, the ports, and the programs to keep running."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cluster.hub import NodeListener
 from elastic_daemon.cluster.ray.sidecar import make_ray_sidecar
 from elastic_daemon.head.master.process import Master, SupervisorResources
-from elastic_daemon.head.master.shim_link import ShimLink
 from elastic_daemon.node.network import find_interface
 from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.settings.model_location import check_model_location
@@ -15,13 +14,8 @@ from elastic_daemon.wire.tls import load_server_context
 from watchdog.system.stop_signals import defer_stop_signal
 
 
-def create_master(
-    settings: Settings,
-    environ: Mapping[str, str],
-    run_supervisor: Callable[[SupervisorResources], int],
-    shim: ShimLink | None = None,
-) -> Master:
-    """Raise StartError or ConfigError. `environ` is the environment at process start."""
+def create_master(settings: Settings, run_supervisor: Callable[[SupervisorResources], int]) -> Master:
+    """Raise StartError or ConfigError."""
     if settings.model is not None:
         check_model_location(settings.model)  # vLLM checks this too, but is slow to import
     defer_stop_signal()
@@ -34,9 +28,7 @@ def create_master(
             runtime,
             listeners,
             node_listener=_bind_node_listener(settings),
-            environ=environ,
             agent_pool=agent_pool,
-            shim=shim,
             gpuless=settings.local_ranks == 0 and settings.device is Device.CUDA,
             kv_pool=not settings.kv_pool_off_reason and settings.local_ranks != 0,
         )

@@ -11,10 +11,10 @@ from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.experts.respread import plan_respread
-from elastic_daemon.head.supervisor.http_servers import HttpServers
-from elastic_daemon.head.supervisor.links import Links
-from elastic_daemon.head.supervisor.persistence import Persistence
-from elastic_daemon.head.supervisor.restart_gate import RestartGate, choose_gate_state
+from elastic_daemon.head.supervisor.http.restart_gate import RestartGate, choose_gate_state
+from elastic_daemon.head.supervisor.http.servers import HttpServers
+from elastic_daemon.head.supervisor.links.build import Links
+from elastic_daemon.head.supervisor.state.persistence import Persistence
 from elastic_daemon.wire.agent_messages import LeaveRejected
 
 
@@ -87,7 +87,7 @@ class ActionExecutor:
             case p.StopAll():
                 links.head_node.ranks.kill_all()
                 links.frontend_process.kill()
-                links.agents.shut_down(keep_ranks=links.get_settings().leader_lease is not None)
+                links.agents.shut_down()
             case p.LeaveRefused():
                 links.agents.send(action.node, LeaveRejected(action.reason))
             case p.ReplaceNode():

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import PlacementView
-from elastic_daemon.head.supervisor.systemd import SERVING_STATUSES
+from elastic_daemon.head.supervisor.links.systemd import SERVING_STATUSES
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.wire.node_messages import KnownCopies, PrefetchCheckpoint
 from watchdog.system.threads import CallerRunsExecutor

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import os
 import socket
@@ -9,23 +10,30 @@ import ssl
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import structlog
+
+from elastic_daemon.cluster import compatibility
 from elastic_daemon.cluster.health_server import HealthServer
 from elastic_daemon.cluster.hub import write_head_file
 from elastic_daemon.cluster.kubernetes.decisions import ServingLeader, describe_model
 from elastic_daemon.cluster.standby_backlog import ListenBacklog, refuse_clients
-from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.nodes.admission import JoinRequirements
 from elastic_daemon.controller.nodes.head_failover import Adoption, HeadInfo, ReplicatedState, make_portable
 from elastic_daemon.controller.nodes.roster import Roster
-from elastic_daemon.head.supervisor.agent_links import AgentLinks
+from elastic_daemon.controller.shutdown import EXIT_STOPPED
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.head.supervisor.control_loop import ControlLoop
-from elastic_daemon.head.supervisor.frontend_link import FrontendLink
+from elastic_daemon.head.supervisor.links.agents import AgentLinks
+from elastic_daemon.head.supervisor.links.frontend import FrontendLink
 from elastic_daemon.head.supervisor.start_policy import make_configure_request
 from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings
+from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.agent_messages import ClientPolicy, JoinConfig
 from elastic_daemon.wire.codec import encode
@@ -35,6 +43,10 @@ from watchdog.heartbeat.process_state import process_start_time
 
 if TYPE_CHECKING:
     from elastic_daemon.cluster.kubernetes.election import LeaderElection
+
+log = structlog.get_logger(__name__)
+
+RESTART_CHECK_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -67,6 +79,7 @@ class Head:
         self._unready_reason: str | None = "the head node is starting"
         self._config_digest = self._commit = ""
         self._jobs = BackgroundTasks(loop.abort)
+        agents.keeps_ranks = settings.leader_lease is not None
 
     async def start(self, saved_state: HeadSnapshot | None) -> None:
         """Begin to respond to probes and agents. Raises ConfigError or StartError."""
@@ -156,13 +169,27 @@ class Head:
             version = head.lineage, head.generation, time.monotonic_ns()  # it keeps rising in the next supervisor
             state = make_portable(snapshot), dict(barred), self._commit
             replicated = ReplicatedState(self._config_digest, *version, *state, heads=head.heads)
-            self._agents.replicate(replace(replicated, is_stopping=snapshot.stop_by is not None))
+            has_stopped = snapshot.ended is not None and snapshot.ended[0] == EXIT_STOPPED
+            self._agents.replicate(replace(replicated, is_stopping=has_stopped or snapshot.stop_by is not None))
             if self._election is not None:
-                self._election.model = describe_model(self._config_digest, self._commit)
+                config_digest = digest_config(make_configure_request(self._settings))
+                self._election.model = describe_model(config_digest, self._commit)
 
-    async def redirect_clients(self) -> bool:
-        """Send new clients to a standby head, and return False if there is none."""
-        return self._election is not None and await self._election.redirect_clients()
+    async def prepare_handover(self, sources: SettingsSources) -> bool:
+        """Return whether the next head will serve within seconds. If that is a standby, send new clients there."""
+        if self._election is not None:
+            return await self._election.redirect_clients()
+        try:
+            async with asyncio.timeout(RESTART_CHECK_TIMEOUT_S):
+                obstacles = await run_in_daemon_thread(partial(find_rank_changes, self._settings, sources))
+        except (ConfigError, OSError) as error:
+            obstacles = [str(error) or "the settings cannot be read in time"]
+        own_ranks = self._roster.pids.keys() - self._roster.worker_ranks.keys()
+        if (controller := self._loop.controller) is None or not controller.can_serve_without(own_ranks):
+            obstacles.append("the ranks of worker nodes cannot serve alone")
+        if obstacles:
+            log.info("restart_drains", reason="; ".join(obstacles))
+        return not obstacles
 
     async def evict_worker(self, node: str) -> p.NodeReplacement:
         from elastic_daemon.cluster.kubernetes.eviction import evict_worker
@@ -192,9 +219,10 @@ class Head:
 def make_join_terms(settings: Settings, model: ModelInfo, model_digest: str) -> tuple[JoinRequirements, JoinConfig]:
     """Return what a worker node must match, and the message from which it configures the model."""
     configure = replace(make_configure_request(settings), commit=model.commit)  # the model's branch may move
+    code = (compatibility.describe_running()[name] for name in compatibility.MUST_MATCH)
     requirements = JoinRequirements(
         get_daemon_id(),
-        digest_config(configure, "" if model.commit else model_digest),
+        digest_config(configure, "" if model.commit else model_digest, *code),
         model,
         model_digest,
         ranks_per_gpu=settings.ranks_per_gpu if settings.device is Device.CUDA else 1,  # agents simulate one per rank
@@ -203,10 +231,18 @@ def make_join_terms(settings: Settings, model: ModelInfo, model_digest: str) -> 
     return requirements, JoinConfig(requirements.daemon_id, configure, head_timeout_s=settings.head_timeout)
 
 
-def digest_config(configure: Configure, files_digest: str = "") -> str:
-    """Without `files_digest`, this is the `config_digest` of a Hugging Face model, which the arguments name."""
+def digest_config(configure: Configure, *more: str) -> str:
+    """Return a digest of what ranks are started with, apart from a Hugging Face commit."""
     configure = replace(configure, stall_timeout_s=0.0, commit="")
-    return hashlib.sha256(encode(configure) + files_digest.encode()).hexdigest()[:16]
+    return hashlib.sha256(encode(configure) + "".join(more).encode()).hexdigest()[:16]
+
+
+def find_rank_changes(running: Settings, sources: SettingsSources) -> list[str]:
+    """Return why a head that starts now could not adopt this one's ranks. Raise ConfigError or OSError."""
+    changes = compatibility.differences(compatibility.describe_running())
+    if make_configure_request(sources.load().settings) != make_configure_request(running):
+        changes.append("the model or the settings of ranks have changed")
+    return changes
 
 
 def get_daemon_id() -> str:

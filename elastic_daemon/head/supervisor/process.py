@@ -22,26 +22,26 @@ from elastic_daemon.concurrency import CoroutineFactory, run_with_restart
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S, MAX_BUSY_EXTENSION_S
-from elastic_daemon.errors import ConfigError, ElasticError, StartError
+from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.head.master.process import FORWARDED_SIGNALS, SupervisorResources
 from elastic_daemon.head.supervisor.actions import ActionExecutor
-from elastic_daemon.head.supervisor.control_plane import SupervisorControlPlane
 from elastic_daemon.head.supervisor.expert_sources import (
     CopyClassifier,
     keep_checkpoint_cached,
     needs_cached_checkpoint,
 )
-from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
-from elastic_daemon.head.supervisor.history import HistoryWriter, Run, restore_history
-from elastic_daemon.head.supervisor.http_servers import HttpServers
-from elastic_daemon.head.supervisor.links import build_links, record_restart
-from elastic_daemon.head.supervisor.persistence import Persistence
+from elastic_daemon.head.supervisor.http.control_plane import SupervisorControlPlane
+from elastic_daemon.head.supervisor.http.restart_gate import GateState, RestartGate, choose_gate_state
+from elastic_daemon.head.supervisor.http.servers import HttpServers
+from elastic_daemon.head.supervisor.links.build import build_links, record_restart
+from elastic_daemon.head.supervisor.links.frontend import make_frontend_settings
+from elastic_daemon.head.supervisor.links.systemd import SERVING_STATUSES
 from elastic_daemon.head.supervisor.reload import Reloader, TerminalMonitor
-from elastic_daemon.head.supervisor.restart_gate import GateState, RestartGate, choose_gate_state
 from elastic_daemon.head.supervisor.start_policy import update_policy
 from elastic_daemon.head.supervisor.startup import Prepared, Startup
-from elastic_daemon.head.supervisor.systemd import SERVING_STATUSES
-from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot, load_snapshot
+from elastic_daemon.head.supervisor.state.history import HistoryWriter, Run, restore_history
+from elastic_daemon.head.supervisor.state.persistence import Persistence
+from elastic_daemon.head.supervisor.state.snapshot import SupervisorSnapshot, load_snapshot
 from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S
 from elastic_daemon.node.watchdog.routes import build_watchdog_app
 from elastic_daemon.settings.schema import Settings, WatchdogMode
@@ -50,9 +50,10 @@ from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.telemetry.metrics import monitor_loop_lag
 from elastic_daemon.wire.control_server import ControlServer
-from elastic_daemon.wire.master_messages import DaemonExiting, SighupHandled, UpgradeRejected
+from elastic_daemon.wire.master_messages import DaemonExiting, SighupHandled
 from watchdog.heartbeat.process_state import is_compiling
 from watchdog.system.linux import has_controlling_terminal
+from watchdog.system.stop_signals import RESTART_SIGNAL
 from watchdog.system.threads import install_caller_runs_executor
 
 log = structlog.get_logger(__name__)
@@ -82,20 +83,14 @@ class Supervisor:
         self._terminal = TerminalMonitor(
             has_controlling_terminal, sighup_ignored=signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         )
-        self.links = links = build_links(
-            lambda: self.settings,
-            resources,
-            predecessor,
-            self._open_public_port,
-            lambda: links.tasks.spawn(self._on_service_restart()),
-        )
+        self.links = links = build_links(lambda: self.settings, resources, predecessor, self._open_public_port)
         port = int(resources.listeners[0].getsockname()[1])
         self._record_start(resources, port, crashed)
         self._reloader = Reloader(sources, settings, self._apply_settings, links.events)
         self._persistence = Persistence(links, resources.snapshot_record, predecessor)
         self._restart_gate = RestartGate(links.get_settings)
         url = local_url(settings.host, port, secure=settings.tls is not None)
-        self.plane = SupervisorControlPlane(links, self._persistence, self._restart_gate, self._reloader, url)
+        self.plane = SupervisorControlPlane(links, self._persistence, self._reloader, url)
         self._history = HistoryWriter(
             self.plane, settings, links.runtime.path, lambda: self._has_served or bool(crashed)
         )
@@ -117,8 +112,7 @@ class Supervisor:
         links = self.links
         if self._predecessor is not None:
             links.events.record("supervisor_replaced", {"lives": resources.generation, "version": __version__})
-            if not resources.is_upgrade:
-                links.metrics.record_restart("supervisor")
+            links.metrics.record_restart("supervisor")
             return
         if crashed is not None:
             record_restart(links.events, links.metrics, "crash")
@@ -172,6 +166,7 @@ class Supervisor:
 
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._request_stop)
+        loop.add_signal_handler(RESTART_SIGNAL, self._request_restart)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
         await links.head_node.connect()
         await self._control.start(links.runtime.control_socket)
@@ -305,37 +300,27 @@ class Supervisor:
         except ConfigError as error:  # keep the current certificate
             self.links.events.record("certificate_unreadable", {"reason": str(error)})
 
-    async def _on_service_restart(self) -> None:
-        """Handle `systemctl restart` by reloading and upgrading in place, unless the ranks must restart too."""
-        try:
-            with contextlib.suppress(ConfigError):  # the successor reports it
-                self._reloader.reload()
-            if needs_restart := self._reloader.needs_restart:
-                raise StartError(f"these changed settings require restarting the ranks: {', '.join(needs_restart)}")
-            if not self.plane.automation:
-                self.plane.set_automation(True)
-            await self.plane.upgrade()
-        except StartError as error:
-            self.links.master.send(UpgradeRejected(str(error)))
-        else:
-            self.plane.step_down()
-
     # Stopping
+
+    def _request_restart(self) -> None:
+        """Stop, but leave the ranks of worker nodes to the next head."""
+        self.links.agents.keeps_ranks = self.settings.hosts_listen is not None
+        self._request_stop("restarting")
 
     def _request_stop(self, cause: str | None = None) -> None:
         """Begin a graceful shutdown. The daemon exits even if notifying another process fails."""
         if not self.links.loop.has_ranks:
             return self.links.loop.finish(p.Exit(0, f"stopped while starting{f': {cause}' if cause else ''}"))
-        if self.settings.leader_lease is None:
-            self._begin_shutdown(cause)
-        else:
+        if self.links.agents.keeps_ranks:
             self.links.tasks.spawn(self._hand_over(cause))
+        else:
+            self._begin_shutdown(cause)
 
     async def _hand_over(self, cause: str | None) -> None:
-        """Send new clients to a standby, and have gateways move the running requests there too."""
+        """Have gateways keep the running requests for the next head, if that will serve soon. Otherwise they drain."""
         links = self.links
         links.agents.announce_shutdown(self.settings.shutdown_timeout + ABORT_TIMEOUT_S)
-        if await links.head.redirect_clients():
+        if await links.head.prepare_handover(self._reloader.sources):
             links.frontend.apply_settings(replace(links.frontend.settings, in_handover=True))
         self._begin_shutdown(cause)
 
@@ -354,7 +339,6 @@ class Supervisor:
     def _release_waiters(self) -> None:
         """Complete all long-running control requests, which would delay the shutdown of the HTTP servers."""
         self.plane.operations.close("the daemon is stopping")
-        self.links.master.disable_upgrades("the daemon is stopping")
         self.links.events.close()
         self._restart_gate.set_state(GateState.REFUSE)
 
@@ -364,7 +348,7 @@ async def run_supervisor(resources: SupervisorResources, settings: Settings, sou
     install_caller_runs_executor()
     predecessor = load_snapshot(resources.snapshot_record)
     if predecessor is not None:
-        settings = predecessor.settings.restore()
+        settings = predecessor.settings
         configure_logging(settings.log_level)
     crashed = await restore_history(settings, resources) if predecessor is None else None
     return await Supervisor(settings, sources, resources, predecessor, crashed).run()

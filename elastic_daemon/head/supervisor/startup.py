@@ -12,10 +12,9 @@ from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, GpuPool
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.nodes.head_failover import Adoption
-from elastic_daemon.head.supervisor import head_node
-from elastic_daemon.head.supervisor.links import Links
-from elastic_daemon.head.supervisor.persistence import Persistence
-from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.head.supervisor.links import head_node
+from elastic_daemon.head.supervisor.links.build import Links
+from elastic_daemon.head.supervisor.rendezvous.store import RendezvousStore
 from elastic_daemon.head.supervisor.start_policy import (
     StartupConfig,
     configure_model,
@@ -23,7 +22,8 @@ from elastic_daemon.head.supervisor.start_policy import (
     make_startup_config,
     update_policy,
 )
-from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot
+from elastic_daemon.head.supervisor.state.persistence import Persistence
+from elastic_daemon.head.supervisor.state.snapshot import SupervisorSnapshot
 from elastic_daemon.settings.early_flags import peek_flag
 from elastic_daemon.wire.master_messages import UsePlainPath
 from elastic_daemon.wire.rank_messages import Rendezvous

@@ -53,21 +53,19 @@ def fork(
     target: Callable[[], int | None],
     *,
     close: Iterable[Closable] = (),
-    outlives_parent: bool = False,
     run_atexit: bool = False,
 ) -> ForkedProcess:
     """Run `target` in a fork, which exits with its result. Raise OSError. The caller must have no other threads.
 
-    The fork first closes the objects in `close`. It is killed when this process exits, unless it `outlives_parent`.
+    The fork first closes the objects in `close`. It is killed when this process exits.
     """
     parent = os.getpid()
-    with block_control_signals() as previous_mask:  # or the fork could handle a signal as if it were the parent
+    with block_signals(CONTROL_SIGNALS) as previous_mask:  # or the fork could handle one as if it were the parent
         if pid := os.fork():
             return ForkedProcess(pid)
 
         def run() -> int | None:
-            if not outlives_parent:
-                die_with_parent(parent)
+            die_with_parent(parent)
             for resource in close:
                 resource.close()
             if title is not None:
@@ -99,9 +97,9 @@ def _run_for_status(target: Callable[[], int | None]) -> int:
 
 
 @contextlib.contextmanager
-def block_control_signals() -> Iterator[set[int]]:
+def block_signals(numbers: Iterable[signal.Signals]) -> Iterator[set[int]]:
     """Block the signals, and yield the previous mask. A fork that starts meanwhile must unblock them itself."""
-    previous_mask: set[int] = {*signal.pthread_sigmask(signal.SIG_BLOCK, CONTROL_SIGNALS)}
+    previous_mask: set[int] = {*signal.pthread_sigmask(signal.SIG_BLOCK, numbers)}
     try:
         yield previous_mask
     finally:

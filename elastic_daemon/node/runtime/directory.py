@@ -111,21 +111,6 @@ class RuntimePaths:
         return {f"{name}_address": f"ipc://{self.stable_path / name}.sock" for name in ("input", "output")}
 
 
-class InheritedRuntimeDir(RuntimePaths):
-    """The runtime directory as seen by a successor, which does not share the master process's memory."""
-
-    def __init__(self, path: Path, stable_path: Path, error: str | None) -> None:
-        self.path, self.error = path, error
-        self._stable_path = stable_path
-
-    @property
-    def stable_path(self) -> Path:
-        return self._stable_path
-
-    def use_plain_path(self) -> None:
-        self._stable_path = self.path
-
-
 class RuntimeDir(RuntimePaths):
     """Owns the runtime directory, and keeps `stable_path` valid whatever happens to `path`."""
 

@@ -16,13 +16,12 @@ class FenceWord:
     The word is an aligned 8-byte value, so reads are never torn.
     """
 
-    def __init__(self, path: Path, *, writer: bool = False, inherited: bool = False) -> None:
-        """Map the word, or raise OSError. A `writer` creates the file unless it is `inherited`."""
-        create = writer and not inherited
-        flags = (os.O_RDWR if writer else os.O_RDONLY) | (os.O_CREAT | os.O_EXCL if create else 0)
+    def __init__(self, path: Path, *, writer: bool = False) -> None:
+        """Map the word, or raise OSError. A `writer` creates the file."""
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL if writer else os.O_RDONLY
         fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
-            if create:
+            if writer:
                 os.posix_fallocate(fd, 0, mmap.PAGESIZE)
             page = mmap.mmap(fd, mmap.PAGESIZE, access=mmap.ACCESS_WRITE if writer else mmap.ACCESS_READ)
         finally:

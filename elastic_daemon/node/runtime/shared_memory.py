@@ -1,32 +1,21 @@
 """A record and a log in shared memory that survive their writer, even if it is killed in the middle of a write.
 
-Forks share them directly. Another program attaches by passing the inherited `fd` to the constructor.
+Forks share them. The kernel allocates only the pages that are written.
 """
 
 import mmap
-import os
 from typing import Final
-
-from watchdog.system import linux
 
 MAX_RECORD_BYTES: Final = 4 << 20
 LOG_HALF_BYTES: Final = 1 << 20
 _HEADER_BYTES: Final = mmap.PAGESIZE
 
 
-def _map_shared_memory(size: int, fd: int | None) -> tuple[int, mmap.mmap]:
-    """Map `fd`, or a new memfd. The kernel allocates only the pages that are written."""
-    if fd is None:
-        fd = linux.memfd_create("elastic-daemon")
-        os.ftruncate(fd, size)
-    return fd, mmap.mmap(fd, size)
-
-
 class SharedRecord:
     """A double-buffered record: the writer fills the inactive slot and then makes it the active one."""
 
-    def __init__(self, fd: int | None = None) -> None:
-        self.fd, self._memory = _map_shared_memory(_HEADER_BYTES + 2 * MAX_RECORD_BYTES, fd)
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, _HEADER_BYTES + 2 * MAX_RECORD_BYTES)
         # The active slot (1 or 2; 0 before the first write), then the length of each slot's record.
         self._header = memoryview(self._memory)[:_HEADER_BYTES].cast("Q")
 
@@ -57,8 +46,8 @@ class SharedLog:
     kept. A line becomes visible only once its length is added.
     """
 
-    def __init__(self, fd: int | None = None) -> None:
-        self.fd, self._memory = _map_shared_memory(_HEADER_BYTES + 2 * LOG_HALF_BYTES, fd)
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, _HEADER_BYTES + 2 * LOG_HALF_BYTES)
         # The active half (0 or 1), then the bytes used in each half.
         self._header = memoryview(self._memory)[:_HEADER_BYTES].cast("Q")
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from elastic_daemon import __version__, patches
+from elastic_daemon import patches
 from elastic_daemon.checkpoint.file_identity import METADATA_FILES, digest_identities, identify_files
 from elastic_daemon.node.network import warn_if_fabrics_unused, warn_if_nvls_enabled
 from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES
@@ -167,7 +167,6 @@ def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo
         {} if model.checkpoint is None else model.checkpoint.files,
         **kv_pool_info,
         config_digest=model.compute_config_digest(),
-        release=__version__,
         vllm_version=get_vllm_version(),
     )
 

@@ -1,7 +1,7 @@
 """Describes the format in which an MoE layer dispatches tokens and combines results.
 
 The format depends on the kernel, and no collective checks it: ranks that differ would hang or misread each other. The
-description is hashed into the rank's `Layout`, so rewording it would keep upgraded ranks from joining older ones.
+description is hashed into the rank's `Layout`.
 """
 
 from typing import Any

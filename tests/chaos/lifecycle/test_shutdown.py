@@ -206,19 +206,6 @@ def test_requests_complete_when_the_supervisor_dies_during_shutdown(tmp_path: Pa
         assert not cluster.logged("requests_lost")
 
 
-@pytest.mark.slow
-@pytest.mark.ci
-def test_stop_cancels_an_upgrade(tmp_path):
-    with Cluster(tmp_path / "run", "--data-parallel-size", "2") as cluster, ThreadPoolExecutor() as pool:
-        response = pool.submit(httpx.post, f"{cluster.url}/upgrade", json={}, timeout=60)
-        [successor] = cluster.wait_for(lambda: cluster.find_processes("next supervisor"))
-        os.kill(successor, signal.SIGSTOP)  # or it might be ready first
-        cluster.process.terminate()
-        assert (response.result().status_code, response.result().json()["error"]["type"]) == (409, "ConflictError")
-        assert cluster.process.wait(60) == 0
-        assert not cluster.logged("upgraded")
-
-
 @pytest.mark.parametrize("servers", ["1", "2"])
 @pytest.mark.slow
 @pytest.mark.ci

@@ -1,7 +1,5 @@
-"""Upgrading a running daemon of the last release: a live upgrade is refused, and a full restart keeps its state."""
+"""Upgrading from the last release: its state is read, and its agents are told why they cannot join."""
 
-import os
-import signal
 import socket
 
 import pytest
@@ -10,34 +8,18 @@ from tests.e2e.agent import Agent
 from tests.e2e.cluster import Cluster, assert_correct_output
 from tests.support import fork_server, released
 from tests.support.certificates import make_hosts_key
-from tests.support.documents import ROOT
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 @pytest.mark.ci
-def test_release_keeps_serving_after_a_refused_upgrade_and_its_state_is_read(tmp_path):
-    installed = tmp_path / "installed"
-    installed.symlink_to(released.unpack_release(tmp_path / "release"))
+def test_state_of_the_release_is_read(tmp_path):
+    installed = released.unpack_release(tmp_path / "release")
     flags = ("--data-parallel-size", "3", "--state-dir", str(tmp_path / "state"), "--restore", "auto")
     control = ("--runtime-dir", str(tmp_path / "run"))
 
     with Cluster(tmp_path / "run", *flags, env=released.source_environment(installed), warm=False) as old:
         assert fork_server.run("elastic_daemon.cli", "scale", "2", *control, timeout_s=90)[0] == 0
-        supervisor = old.supervisor_pid
-        installed.unlink()
-        installed.symlink_to(ROOT)
-
-        status, output = fork_server.run("elastic_daemon.cli", "upgrade", *control, timeout_s=90)
-        [failed] = old.events("upgrade_failed")
-        assert status == 1 and failed["reason"] in output
-        assert old.supervisor_pid == supervisor
-
-        # The old processes still recover, although none of their modules is on disk any more.
-        assert_correct_output(old, during=lambda: old.kill(1))
-        old.wait_for(lambda: len(old.active()) == 2)
-        assert_correct_output(old, during=lambda: os.kill(supervisor, signal.SIGKILL))
-        old.wait_for_failover(supervisor)
     assert old.process.returncode == 0
 
     with Cluster(tmp_path / "run", *flags) as new:

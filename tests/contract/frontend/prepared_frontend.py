@@ -19,7 +19,7 @@ if __name__ == "__main__":
     from elastic_daemon.frontend.engine.failover_client import ElasticClient
     from elastic_daemon.frontend.http_server import ApiServer
     from elastic_daemon.frontend.middleware.control_proxy import ControlProxy
-    from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
+    from elastic_daemon.head.supervisor.links.frontend import make_frontend_settings
     from elastic_daemon.settings.schema import Settings
     from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
     from elastic_daemon.vllm_compat.requests.grammar_backends import preload_grammar_backends

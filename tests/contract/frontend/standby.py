@@ -9,7 +9,7 @@ import zmq.asyncio
 
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
+from elastic_daemon.head.supervisor.links.frontend import make_frontend_settings
 from elastic_daemon.head.supervisor.start_policy import make_configure_request
 from elastic_daemon.node.processes.launcher import ZygoteClient, ZygoteProcess
 from elastic_daemon.settings.schema import Device, Settings

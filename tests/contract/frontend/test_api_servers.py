@@ -53,7 +53,7 @@ from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.process import Frontend
 from elastic_daemon.frontend.requests.admission import MIN_RATE_SAMPLES, MIN_RATE_WINDOW_S, SharedRequestCounts
 from elastic_daemon.frontend.requests.availability import describe_send_failure
-from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
+from elastic_daemon.head.supervisor.links.frontend import make_frontend_settings
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.exposition import SampleNameCache, format_families, parse_families
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership

@@ -18,7 +18,7 @@ from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.frontend.middleware.gates import Gates
 from elastic_daemon.frontend.requests.admission import AdmissionQueue
 from elastic_daemon.frontend.requests.availability import Availability
-from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
+from elastic_daemon.head.supervisor.links.frontend import make_frontend_settings
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.wire.frontend_messages import Membership
 from tests.unit.api.http_server import serving

@@ -18,7 +18,7 @@ from elastic_daemon.api.auth import AuthRules
 from elastic_daemon.frontend.http_server import ApiServer, make_app_with_retry
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy
 from elastic_daemon.frontend.process import Frontend
-from elastic_daemon.head.supervisor.frontend_link import make_frontend_settings
+from elastic_daemon.head.supervisor.links.frontend import make_frontend_settings
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.vllm_compat.config.build import Deployment

@@ -74,7 +74,7 @@ class Published:
         """Return the head node's settings, with the models under `directory`. Raises ConfigError."""
         taken: list[SettingsSources] = []
 
-        def take(sources: SettingsSources) -> int:
+        def take(sources: SettingsSources, _) -> int:
             taken.append(sources)
             return 0
 
@@ -82,10 +82,10 @@ class Published:
         if directory is not None:
             flags = [word.replace(name, str(directory / name)) for word in flags for name in (_named(word),)]
         stderr = io.StringIO()
-        with redirect_stderr(stderr):
+        with redirect_stderr(stderr), mock.patch("elastic_daemon.cli.commands.serve.run_serve", take):
             try:
                 key = ("--hosts-key", "hosts.pem") if self._has_hosts else ()
-                entrypoint.main(["serve", *flags, *key], take)
+                entrypoint.main(["serve", *flags, *key])
             except SystemExit as exited:
                 if exited.code:
                     raise ConfigError(stderr.getvalue()) from exited

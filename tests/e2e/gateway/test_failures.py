@@ -35,13 +35,23 @@ def assert_nothing_is_lost(gateway, expected, fault, reason):
 
 
 @pytest.mark.ci
-@pytest.mark.newer_vllm
 def test_the_front_end_of_the_only_daemon_is_killed(daemon, expected, tmp_path):
     pids = daemon.reset().find_processes("front end")
     with Gateway(tmp_path, daemon.url, "--workers", "2") as gateway:
         assert_nothing_is_lost(gateway.wait_until_ready(), expected, lambda: signal_all(pids, signal.SIGKILL), "broken")
         assert "--gateway-key" not in gateway.log
     assert not daemon.events("requests_lost")
+
+
+@pytest.mark.newer_vllm
+def test_streams_survive_the_front_end_with_this_vllm(daemon, tmp_path):
+    """Few and short, because the newer vLLM is slow on CPU."""
+    kinds = [kind for kind in KINDS if kind.streamed and kind.name in ("greedy", "chat, logprobs", "message")]
+    expected, pids = asyncio.run(send_all(daemon.reset().url, kinds)), daemon.find_processes("front end")
+    with Gateway(tmp_path, daemon.url) as gateway:
+        kill = partial(signal_all, pids, signal.SIGKILL)
+        assert_same_responses(asyncio.run(send_all(gateway.wait_until_ready().url, kinds, kill, 15)), expected)
+        assert gateway.count("requests_moved_total") > 0
 
 
 def test_long_contexts_return_to_the_ranks_that_have_their_blocks(daemon, tmp_path):

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from elastic_daemon.head.supervisor.rank_link import make_exit_event
+from elastic_daemon.head.supervisor.links.ranks import make_exit_event
 from elastic_daemon.node.processes.exit_status import PROBE_TIMEOUT_REASON
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output, under_load
 from watchdog.simulator import Simulator

@@ -1,8 +1,9 @@
-"""What an operator sees of a failed GPU, a changed checkpoint, an upgrade and a crash, and can report afterwards."""
+"""What an operator sees of a failed GPU, a changed checkpoint, a failover and a crash, and can report afterwards."""
 
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tarfile
@@ -97,10 +98,10 @@ def test_incident_from_the_fault_to_the_bundle(socket_dir, tmp_path, chromium):
         (tmp_path / "aside").rename(weights)
 
         supervisor = cluster.supervisor_pid
-        assert command(cluster, "upgrade").returncode == 0
+        os.kill(supervisor, signal.SIGKILL)
         assert cluster.wait_for_failover(supervisor)["needs_restart"] == ["max_ranks"]
         assert total(cluster, "elastic_recovery_seconds_count", kind="shrink", phase="total") == 1
-        assert total(cluster, "elastic_unplanned_restarts_total") == 0
+        assert total(cluster, "elastic_unplanned_restarts_total") == 1
         cluster.wait_for(lambda: total(cluster, "elastic_planned_recoveries_total") == 1)
 
         cluster.wait_for(lambda: len(cluster.events("watchdog_alive")) == 2)

@@ -115,7 +115,7 @@ def test_service_is_ready_again_soon_after_a_front_end_crash(services: Services)
     cluster.wait_for(lambda: cluster.control("/readyz").status_code == 503)
     cluster.wait_for(lambda: len(cluster.events("frontend_ready")) == 2 and cluster.health()["status"] == "ok")
     assert cluster.control("/readyz").status_code == 200
-    assert time.monotonic() - killed <= 2.4 + SLACK_S, "bench.frontend_restart measures at most 2.4 s"
+    assert time.monotonic() - killed <= 2.4 + SLACK_S
     assert_correct_output(cluster, max_tokens=10)
     assert [cluster.pid(rank) for rank in range(2)] == ranks
     assert len(services.manager.notifications("READY")) == 1, "READY is sent only once"

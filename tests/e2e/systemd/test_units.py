@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.cluster import assert_correct_output, under_load
+from tests.e2e.cluster import assert_correct_output
 from tests.e2e.service_manager import wait_until
 from tests.e2e.systemd_container import DAEMON, SystemdContainer, require_systemd
 from tests.support.messages import numbers_in
@@ -57,30 +57,13 @@ def test_reload_returns_once_it_is_complete(machine: SystemdContainer) -> None:
 
 
 @pytest.mark.ci
-def test_restart_loses_no_request(machine: SystemdContainer) -> None:
-    """Only the main process and the supervisor are replaced."""
-    before, main = machine.processes(), machine.show("MainPID")
-    machine.run("/opt/venv/bin/python", "-c", "from elastic_daemon.cli import main; main()", "automation", "off")
-    with machine.network(), under_load(machine, clients=16):
-        machine.run("systemctl", "restart", DAEMON)
-    after = machine.processes()
-    assert machine.show("MainPID") != main
-    assert len(machine.events("supervisor_replaced")) == 1
-    assert sorted(after.values()) == sorted(before.values())
-    gone = {title for pid, title in before.items() if pid not in after}
-    assert len(gone) == 2 and "supervisor" in gone, gone
-    assert machine.show("ActiveState") == "active"
-    assert machine.control("/automation")["enabled"]
-
-
-def test_restart_replaces_the_ranks_when_a_file_has_changed(machine):
-    machine.run("systemctl", "start", DAEMON)
-    before = machine.ranks()
-    machine.path("/etc/elastic-daemon/chat.jinja").write_text("{{ messages[-1].content }}")
-    logged = machine.journal("--unit", DAEMON).count("/etc/elastic-daemon/chat.jinja")
-    machine.run("systemctl", "restart", DAEMON)
-    assert machine.journal("--unit", DAEMON).count("/etc/elastic-daemon/chat.jinja") > logged
-    assert len({*before, *machine.ranks()}) == 4
+def test_restart_finishes_running_requests_and_replaces_every_process(machine: SystemdContainer) -> None:
+    before = machine.processes()
+    with machine.network():
+        assert_correct_output(machine, during=lambda: machine.run("systemctl", "restart", DAEMON))
+    assert not before.keys() & machine.processes().keys()
+    assert (machine.show("ActiveState"), machine.show("NRestarts")) == ("active", "0")
+    assert not machine.events("unplanned_restart")
 
 
 @pytest.mark.ci

@@ -1,4 +1,4 @@
-"""`systemctl restart` of a running daemon of the last release, after this version has been installed."""
+"""The changelog's step for a running daemon of the last release, after this version has been installed."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.support import released
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
 
-def test_restart_falls_back_to_a_full_restart_and_keeps_the_state(tmp_path):
+def test_stop_and_start_keeps_the_state(tmp_path):
     require_systemd()
     released.unpack_release(tmp_path / "stage/opt/release")
     with SystemdContainer(tmp_path) as machine:
@@ -22,9 +22,9 @@ def test_restart_falls_back_to_a_full_restart_and_keeps_the_state(tmp_path):
         before = machine.ranks()
 
         path_file.write_text(current)
-        machine.run("systemctl", "restart", DAEMON)
+        machine.run("systemctl", "stop", DAEMON)
+        machine.run("systemctl", "start", DAEMON)
 
-        assert "restart_in_full" in machine.journal("--unit", DAEMON)
         assert machine.show("ActiveState") == "active" and machine.show("NRestarts") == "0"
         assert machine.control("/health")["data_parallel_size"]["target"] == 1
         assert len(before) == 1 and not set(before) & set(machine.ranks())

@@ -1,6 +1,5 @@
 """A fake supervisor with a real controller and operation tracker, and simulated ranks. Only `tick` advances time."""
 
-import threading
 from collections import deque
 from dataclasses import replace
 from typing import Any
@@ -14,7 +13,6 @@ from elastic_daemon.controller.health_report import HealthView, PlacementView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.placement import initial
 from elastic_daemon.controller.policy import AutoscaleConfig, Policy
-from elastic_daemon.errors import StartError
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.rank_messages import to_expert_map
@@ -36,8 +34,6 @@ class FakeControlPlane:
         self.is_loop_alive = True
         self.min_ranks, self.max_ranks = 2, policy.max_ranks
         self.automation = True
-        self.successor_version: str | None = None
-        self.stepped_down = threading.Event()
         self.released: list[str] = []
         self.stored: list[int] = []
         self.auto_reply = True
@@ -64,14 +60,6 @@ class FakeControlPlane:
 
     async def reload(self) -> dict[str, Any]:
         return {"file": None, "applied": [], "values": {}, "needs_restart": []}
-
-    async def upgrade(self) -> str:
-        if self.successor_version is None:
-            raise StartError("it is too old")
-        return self.successor_version
-
-    def step_down(self) -> None:
-        self.stepped_down.set()
 
     def set_automation(self, enabled: bool) -> None:
         self.automation = enabled

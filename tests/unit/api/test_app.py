@@ -213,7 +213,6 @@ ALLOWED = {
     "/autoscale": "GET, POST",
     "/scale_elastic_ep": "POST",
     "/reload": "POST",
-    "/upgrade": "POST",
     "/is_scaling_elastic_ep": "POST",
     "/ranks/{rank}/exclude": "POST",
     "/ranks/{rank}/drain": "POST",

@@ -21,7 +21,7 @@ from elastic_daemon.api import limits
 from elastic_daemon.api.limits import MAX_HEADER_BYTES, MAX_HEADERS, SizeLimitMiddleware
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.supervisor.http_servers import HttpServers
+from elastic_daemon.head.supervisor.http.servers import HttpServers
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from tests.support.certificates import write_self_signed

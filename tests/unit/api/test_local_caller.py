@@ -13,7 +13,7 @@ from elastic_daemon.api import local_caller
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.local_caller import TcpSocket, find_tcp_socket
 from elastic_daemon.concurrency import BackgroundTasks
-from elastic_daemon.head.supervisor.http_servers import HttpServers
+from elastic_daemon.head.supervisor.http.servers import HttpServers
 from elastic_daemon.settings.schema import Settings
 from tests.support.certificates import write_ca_signed
 from tests.support.nginx import nginx

@@ -8,8 +8,8 @@ import pytest
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.node.expert_copies.store import CopyStore
 from elastic_daemon.node.resources import Capacity
-from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
 from elastic_daemon.wire.node_messages import KnownCopies
+from tests.support.runtime_dir import PlainRuntimeDir
 
 SIZE = 10
 NEEDED, REDUNDANT, OBSOLETE = COPIES = (0, 1), (0, 2), (1, 0)
@@ -18,7 +18,7 @@ KNOWN = KnownCopies((NEEDED,), (REDUNDANT,))
 
 class Node:
     def __init__(self, directory):
-        self.runtime = InheritedRuntimeDir(directory, directory, None)
+        self.runtime = PlainRuntimeDir(directory)
         self.runtime.experts_dir.mkdir()
         for copy in COPIES:
             self.runtime.expert_copy_path(*copy).write_bytes(bytes(SIZE))

@@ -106,17 +106,6 @@ def test_automation(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.Ca
 
 
 @pytest.mark.usefixtures("server")
-def test_upgrade(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_at(socket_dir, "upgrade") == 1
-    assert re.fullmatch(r"elastic-daemon: .*too old\n", capsys.readouterr().err)
-    assert not plane.stepped_down.is_set()
-    plane.successor_version = "2.0"
-    assert run_at(socket_dir, "upgrade") == 0
-    assert re.fullmatch(r".*version 2\.0 .*\n", capsys.readouterr().out)
-    assert plane.stepped_down.wait(10), "the supervisor steps down after responding"
-
-
-@pytest.mark.usefixtures("server")
 def test_as_json(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_at(socket_dir, "scale", "3", "--json") == 0
     out, err = capsys.readouterr()
@@ -286,7 +275,7 @@ def test_rejected_operation(
         ["release", "rank-2"],
         ["release", "GPU-1/../x"],
         ["automation", "maybe"],
-        ["upgrade", "2.0"],
+        ["reload", "2.0"],
     ],
     ids=" ".join,
 )
@@ -295,7 +284,7 @@ def test_bad_arguments(command: list[str], tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "command", [["scale", "3"], ["drain", "1"], ["release", GPU], ["automation"], ["upgrade"]], ids=" ".join
+    "command", [["scale", "3"], ["drain", "1"], ["release", GPU], ["automation"], ["reload"]], ids=" ".join
 )
 def test_no_daemon(command: list[str], socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_at(socket_dir, *command) == 3

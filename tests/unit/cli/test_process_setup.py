@@ -151,7 +151,7 @@ def test_ignored_and_blocked_signals_are_reset():
         "print(subprocess.call('false'), *(sig.name for sig in s.pthread_sigmask(s.SIG_BLOCK, ())))"
     )
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert result.stdout.split() == ["1", "SIGTERM"]
+    assert result.stdout.split() == ["1"]
 
 
 @pytest.mark.parametrize(

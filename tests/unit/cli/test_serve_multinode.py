@@ -11,7 +11,6 @@ from elastic_daemon.cli.commands.serve_multinode import (
     parse_multinode_flags,
 )
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.master import systemd_shim
 from elastic_daemon.head.supervisor.reload import diff_settings
 from tests.unit.cli.command_line import run
 
@@ -129,7 +128,9 @@ def serve(clean_environment, tmp_path):
     """Run `serve` without starting anything. Return a head node's sources, or a worker node's role."""
     calls = []
     clean_environment.chdir(tmp_path)
-    clean_environment.setattr("elastic_daemon.cli.commands.serve.run_serve", lambda sources: calls.append(sources) or 0)
+    clean_environment.setattr(
+        "elastic_daemon.cli.commands.serve.run_serve", lambda sources, _: calls.append(sources) or 0
+    )
     clean_environment.setattr(serve_or_config, "run_worker_node", lambda multinode, _: calls.append(multinode) or 0)
 
     def start(line, **environ):
@@ -190,13 +191,3 @@ def test_invalid_multinode_flag_reports_file_and_line(clean_environment, tmp_pat
 @pytest.mark.parametrize("extra_flags", ["", "-dph", "--headless", "-dph -dpr 2"])
 def test_settings_are_validated_after_applying_multinode_flags(clean_environment, extra_flags):
     assert run("config", *f"-dp 4 -dpl 2 -dpa 10.0.0.1 --hosts-key k --survive-hosts 1 {extra_flags}".split()) == 0
-
-
-@pytest.mark.parametrize("line", ["-dpl 2", "--port 70000", "--config none.toml"])
-@pytest.mark.parametrize(("command", "times"), [("serve", 1), ("config", 0)])
-def test_restart_with_invalid_setting_drains_the_previous_daemon(clean_environment, command, times, line):
-    stopped = []
-    clean_environment.setattr(systemd_shim, "find_service_context", lambda _: "service")
-    clean_environment.setattr(systemd_shim, "stop_detached_daemon", lambda service, _: stopped.append(service))
-    assert run(command, *line.split()) == 2
-    assert stopped == ["service"] * times

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.kv_transfers import KvTransferCoordinator
+from elastic_daemon.head.supervisor.links.kv_transfers import KvTransferCoordinator
 from elastic_daemon.node.kv_pool.endpoint import KvEndpoint
 from elastic_daemon.node.kv_pool.epoch import invalidate_all
 from elastic_daemon.node.kv_pool.pool import Pool

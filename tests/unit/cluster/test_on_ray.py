@@ -93,7 +93,7 @@ def test_missing_ray_names_the_extra_to_install(key: Path, socket_dir: Path, mon
         flags["hosts_listen"] = f"127.0.0.1:{free.getsockname()[1]}"
     settings = SettingsSources({**flags, "runtime_dir": str(socket_dir / "run")}, environ={}).load().settings
     with pytest.raises(ConfigError, match=r"elastic-ep-daemon\[ray\]"):
-        create_master(settings, {}, lambda _: 0)
+        create_master(settings, lambda _: 0)
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from starlette.types import Receive, Scope, Send
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.middleware import control_proxy
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus, filter_headers
-from elastic_daemon.head.supervisor.http_servers import HttpServers
+from elastic_daemon.head.supervisor.http.servers import HttpServers
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.wire.frontend_messages import Membership
 from tests.unit.api.http_server import serving

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.state_writer import StateWriter
+from elastic_daemon.head.supervisor.state.writer import StateWriter
 from elastic_daemon.node.runtime.state_files import BARRED_FILE_NAME, load_barred, load_target, save_barred, save_target
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import load_settings

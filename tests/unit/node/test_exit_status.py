@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.rank_link import make_exit_event
+from elastic_daemon.head.supervisor.links.ranks import make_exit_event
 from elastic_daemon.node.processes.exit_detection import watch_lifeline
 from elastic_daemon.node.processes.exit_status import describe_wait_status, read_exit_reason
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.node.processes.fork import block_control_signals, fork
+from elastic_daemon.node.processes.fork import CONTROL_SIGNALS, block_signals, fork
 
 
 def fail(error: BaseException) -> None:
@@ -44,6 +44,6 @@ def test_fork_inherits_the_callers_signal_mask() -> None:
     def is_blocked() -> int:
         return int(signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()))
 
-    with block_control_signals():
+    with block_signals(CONTROL_SIGNALS):
         blocked = fork(None, is_blocked)
     assert (blocked.wait(), fork(None, is_blocked).wait(), is_blocked()) == (1, 0, 0)

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.state_writer import StateWriter
+from elastic_daemon.head.supervisor.state.writer import StateWriter
 from elastic_daemon.node.runtime.state_files import TARGET_FILE_NAME, choose_start_target, load_target, save_target
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import load_settings

@@ -16,7 +16,7 @@ import yaml
 from bench.kubernetes.cluster import HOSTS_GAUGE
 from elastic_daemon import __version__
 from elastic_daemon.cluster.kubernetes import decisions
-from elastic_daemon.head.supervisor.systemd import EXIT_TIMEOUT_S
+from elastic_daemon.head.supervisor.links.systemd import EXIT_TIMEOUT_S
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources

@@ -45,7 +45,13 @@ from watchdog.policy.verdict import GpuHistory, Verdict
 
 DATA = ROOT / "tests/unit/project/data/released"
 RELEASED = json.loads((DATA / "38a598bc.json").read_text())
-REMOVED = {"checkpoint_date_changed": "checkpoint_date_changed"}
+REMOVED = {
+    "checkpoint_date_changed": "checkpoint_date_changed",
+    "elastic-daemon upgrade": "elastic-daemon upgrade",
+    "POST /upgrade": "POST /upgrade",
+    **{name: name for name in ("upgrade_failed", "restart_in_full", "settings_ignored")},
+    "lib/elastic-daemon/end-leftovers": "end-leftovers",
+}
 """Each removed name, as `missing` reports it, and a word of its upgrade step."""
 
 LOG_LEVELS = {"debug", "info", "warning", "error", "exception"}

@@ -13,9 +13,7 @@ import pytest
 
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.master.systemd_shim import EXIT_DETACHED
-from elastic_daemon.head.master.systemd_unit import KILL_MODE_PROCESS
-from elastic_daemon.head.supervisor.systemd import EXIT_TIMEOUT_S
+from elastic_daemon.head.supervisor.links.systemd import EXIT_TIMEOUT_S
 from elastic_daemon.settings.reference import reloadable_settings
 from elastic_daemon.settings.schema import Device, Settings
 from elastic_daemon.settings.sources import CONFIG_ENV_VAR, load_settings
@@ -156,16 +154,7 @@ def test_stopping_one_unit_keeps_the_shared_directory(name: str, installed: Path
 def test_service_notifies_systemd_and_leaves_a_clean_cgroup(name: str, installed: Path) -> None:
     for key, value in (("Type", "notify"), ("NotifyAccess", "main"), ("OOMPolicy", "continue")):
         assert setting(installed, name, key) == [value]
-    if name != UNITS[0]:
-        assert setting(installed, name, "KillMode") == ["mixed"]
-
-
-def test_daemon_processes_survive_only_a_restart(installed: Path) -> None:
-    assert setting(installed, UNITS[0], "KillMode") == [KILL_MODE_PROCESS]
-    assert setting(installed, UNITS[0], "SuccessExitStatus") == [str(EXIT_DETACHED)]
-    [program] = setting(installed, UNITS[0], "ExecStopPost")
-    assert f"exited/{EXIT_DETACHED}" in Path(program).read_text()
-    assert not setting(installed, UNITS[0], "PrivateTmp"), "systemd would empty it while ranks survive"
+    assert setting(installed, name, "KillMode") == ["mixed"]
 
 
 @service
@@ -351,8 +340,7 @@ def test_gateway_runs_with_its_default_settings(installed: Path) -> None:
 def test_agent_is_as_hardened_as_the_daemon(installed: Path) -> None:
     def hardening(name: str) -> set[str]:
         text = path_of(installed, name).read_text().partition("DevicePolicy=")[2]
-        lines = (line for line in text.splitlines() if line and not line.startswith("#"))
-        return {"PrivateTmp=yes" if line.startswith("TemporaryFileSystem=/tmp") else line for line in lines}
+        return {line for line in text.splitlines() if line and not line.startswith("#")}
 
     assert hardening(AGENT) == hardening(UNITS[0])
     assert len(hardening(AGENT)) > 25
@@ -408,7 +396,6 @@ def test_uninstall_keeps_the_configuration(tmp_path: Path, installed: Path) -> N
         f"{below}/lib/systemd/system/elastic-watchdog.service",
         f"{below}/lib/systemd/system/{AGENT}",
         f"{below}/lib/systemd/system/{GPU_NODES}",
-        f"{below}/lib/elastic-daemon/end-leftovers",
         f"{below}/lib/elastic-daemon/make-gpu-nodes",
         f"{below}/lib/sysusers.d/elastic-daemon.conf",
         f"{below}/lib/tmpfiles.d/elastic-daemon.conf",

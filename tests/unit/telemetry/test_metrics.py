@@ -24,7 +24,7 @@ from elastic_daemon.controller.protocol import (
     RequestCounts,
     ScaleCommand,
 )
-from elastic_daemon.head.supervisor.frontend_link import FrontendLink
+from elastic_daemon.head.supervisor.links.frontend import FrontendLink
 from elastic_daemon.telemetry import exposition
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics, TokenGapTracker, monitor_loop_lag

@@ -22,7 +22,7 @@ from torch.distributed import TCPStore
 from vllm import forward_context
 
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.head.supervisor.rendezvous.store import RendezvousStore
 from elastic_daemon.rank.distributed import socket_mesh
 from elastic_daemon.rank.distributed.epoch_groups import EpochGroup, EpochGroups
 from elastic_daemon.rank.distributed.host_group import HostConnections, find_peer_lost

@@ -14,7 +14,7 @@ import torch
 from torch.distributed import AllreduceOptions, DistNetworkError, DistStoreError, HashStore, ReduceOp, TCPStore
 
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.head.supervisor.rendezvous.store import RendezvousStore
 from elastic_daemon.node.handshakes import MAX_PENDING
 from elastic_daemon.rank.distributed import epoch_groups
 from elastic_daemon.rank.distributed.host_group import HostConnections, HostProcessGroup, find_peer_lost

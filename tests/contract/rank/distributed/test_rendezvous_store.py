@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch.distributed import DistStoreError, PrefixStore, ProcessGroupGloo, TCPStore
 
-from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
-from elastic_daemon.head.supervisor.store_protocol import INTEGER, MAGIC, Query
+from elastic_daemon.head.supervisor.rendezvous.protocol import INTEGER, MAGIC, Query
+from elastic_daemon.head.supervisor.rendezvous.store import RendezvousStore
 from elastic_daemon.rank.distributed.store_client import connect_store
 from tests.support.strangers import connect_as_another_user, is_closed
 

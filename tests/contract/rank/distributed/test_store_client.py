@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.head.supervisor.rendezvous.store import RendezvousStore
 from elastic_daemon.rank.distributed import store_client
 from elastic_daemon.rank.distributed.interruptible import always_false
 from elastic_daemon.rank.distributed.store_client import StoreClient, borrow_connection

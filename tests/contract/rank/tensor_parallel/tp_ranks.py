@@ -41,7 +41,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from bench.gpu.formats.generate import CPU_MLA_BACKEND, DEVICE, patch_stock_for_cpu, tokens_with_logprobs
 from bench.gpu.formats.integrity import IntegrityChecks
 from elastic_daemon.controller.placement import Placement, initial
-from elastic_daemon.head.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.head.supervisor.rendezvous.store import RendezvousStore
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import find_peer_lost
 from elastic_daemon.rank.distributed.store_client import connect_store

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.head.master.upgrade import successor_environment
-
 pytestmark = pytest.mark.long
 
 PROGRAM = """
@@ -20,9 +18,7 @@ from elastic_daemon.head.master import process as master
 from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.wire.codec import encode
-from elastic_daemon.wire.master_messages import (
-    SupervisorHeartbeat, DaemonExiting, CheckRuntimeDir, Notify, SuccessorReady, StartUpgrade
-)
+from elastic_daemon.wire.master_messages import SupervisorHeartbeat, DaemonExiting, CheckRuntimeDir, Notify
 
 class Sleeper:
     def __init__(self, listeners, *_):
@@ -32,22 +28,7 @@ class Sleeper:
         self._process.kill()
         self._process.wait()
 
-def failing_successor(*_, **__):
-    raise BlockingIOError(11, "too many processes")
-
-class ReadySuccessor:
-    def __init__(self, handoff, link, *_, **__):
-        self.process, self.link, self.reply = None, link, SuccessorReady("2")
-    def poll(self):
-        return self.reply
-    def activate(self):
-        return False
-    def kill(self):
-        self.link.close()
-
 master.ZygoteProcess = Sleeper
-master.Successor = ReadySuccessor if "SUCCESSOR_IS_READY" in os.environ else failing_successor
-master.STEP_DOWN_TIMEOUT_S = 1.0
 master.SUPERVISOR_POLICY = replace(master.SUPERVISOR_POLICY, backoff_s=(0.0, 0.1, 0.2, 0.4, 0.8), hang_timeout_s=3.0)
 
 def run_supervisor(resources):
@@ -195,35 +176,3 @@ def test_notifications_come_from_master_process(socket_dir: Path, monkeypatch: p
 
         assert run(socket_dir / "run", 'send(Notify({"READY": 1, "STATUS": "serving"}))\n', listen)[0] == 0
         assert from_master == [True]
-
-
-def test_failed_successor_start_rejects_upgrade(socket_dir: Path) -> None:
-    supervisor = """
-from elastic_daemon.wire.master_messages import FROM_MASTER
-send(StartUpgrade("fingerprint"))
-print(FROM_MASTER.decode(resources.master_link.recv(1000)))
-sys.exit(4)
-"""
-    code, output = run(socket_dir / "run", supervisor)
-    assert (code, "UpgradeRejected" in output, "too many processes" in output) == (4, True, True), output
-
-
-def test_stopping_supervisor_is_not_killed_for_successor(socket_dir, monkeypatch):
-    monkeypatch.setenv("SUCCESSOR_IS_READY", "1")
-    supervisor = """
-send(StartUpgrade("fingerprint"))
-resources.master_link.recv(1000)
-send(DaemonExiting())
-time.sleep(2 * master.STEP_DOWN_TIMEOUT_S)
-"""
-    code, output = run(socket_dir / "run", supervisor)
-    assert (code, output.count("generation")) == (0, 1), output
-
-
-def test_successor_gets_user_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ELASTIC_LOG_LEVEL", "info")  # exported by the master process, from a config file
-    monkeypatch.setenv("ELASTIC_LOG_FORMAT", "text")
-    monkeypatch.setenv("HOME", "/somewhere/else")
-    env = successor_environment({"ELASTIC_LOG_FORMAT": "json", "HOME": "~", "NOTIFY_SOCKET": "/run/notify"})
-    assert "ELASTIC_LOG_LEVEL" not in env and env["ELASTIC_LOG_FORMAT"] == "json"
-    assert env["HOME"] == "/somewhere/else" and "NOTIFY_SOCKET" not in env

@@ -11,10 +11,10 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.head.master.process import SupervisorResources
 from elastic_daemon.head.supervisor.actions import ActionExecutor
 from elastic_daemon.head.supervisor.process import Supervisor
-from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
 from elastic_daemon.settings.sources import SettingsSources
+from tests.support.runtime_dir import PlainRuntimeDir
 from watchdog.system.sd_notify import NotifyConfig
 
 
@@ -26,7 +26,7 @@ class Supervisors:
 
     def make(self, predecessor=None, **flags: Any) -> Supervisor:
         sources = SettingsSources({"runtime_dir": self.directory, **flags}, {})
-        runtime = InheritedRuntimeDir(self.directory, self.directory, None)
+        runtime = PlainRuntimeDir(self.directory)
         runtime.scratch.mkdir(exist_ok=True)
         runtime.fence_word.unlink(missing_ok=True)
         own_end, self.master = map(self._stack.enter_context, socket.socketpair(type=socket.SOCK_SEQPACKET))
@@ -43,7 +43,6 @@ class Supervisors:
             recoveries=SharedLog(),
             metrics=SharedRecord(),
             generation=0,
-            ready_notified=False,
         )
         return Supervisor(sources.load().settings, sources, resources, predecessor)
 

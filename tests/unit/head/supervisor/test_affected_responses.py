@@ -2,8 +2,8 @@
 
 import asyncio
 
-from elastic_daemon.head.supervisor import affected_responses
-from elastic_daemon.head.supervisor.affected_responses import AffectedResponses
+from elastic_daemon.head.supervisor.links import affected_responses
+from elastic_daemon.head.supervisor.links.affected_responses import AffectedResponses
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.frontend_messages import ListResponses, ResponsesListed
 

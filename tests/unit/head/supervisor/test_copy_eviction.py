@@ -26,8 +26,8 @@ from elastic_daemon.node.expert_copies.store import (
     next_check_delay_s,
 )
 from elastic_daemon.node.resources import Capacity
-from elastic_daemon.node.runtime.directory import InheritedRuntimeDir
 from elastic_daemon.wire.node_messages import KnownCopies
+from tests.support.runtime_dir import PlainRuntimeDir
 
 UNIT, GB = 1000, 10**9
 PLACEMENT = Placement(20, {0: np.array([range(14)]), 1: np.array([range(6, 20)])})
@@ -39,7 +39,7 @@ class Host:
     """Starts with a one-unit copy of each expert. `other_usage` is the number of units that other processes use."""
 
     def __init__(self, directory):
-        self.runtime = InheritedRuntimeDir(directory, directory, None)
+        self.runtime = PlainRuntimeDir(directory)
         self.runtime.experts_dir.mkdir()
         self.known = REDUNDANT | ESSENTIAL
         for copy in self.known:

@@ -8,8 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from elastic_daemon.api.group_reports import RecoveryHistory
-from elastic_daemon.head.supervisor import frontend_link
-from elastic_daemon.head.supervisor.frontend_link import FrontendLink, make_frontend_settings
+from elastic_daemon.head.supervisor.links import frontend as frontend_link
+from elastic_daemon.head.supervisor.links.frontend import FrontendLink, make_frontend_settings
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics

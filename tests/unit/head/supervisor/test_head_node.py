@@ -8,8 +8,8 @@ from structlog.testing import capture_logs
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.supervisor.head_node import count_local_ranks, describe_watchdog, list_gpus
-from elastic_daemon.head.supervisor.persistence import clear_simulated_state
+from elastic_daemon.head.supervisor.links.head_node import count_local_ranks, describe_watchdog, list_gpus
+from elastic_daemon.head.supervisor.state.persistence import clear_simulated_state
 from elastic_daemon.node.runtime.state_files import load_barred, load_target, save_barred, save_target
 from elastic_daemon.node.watchdog.gpus import GpuDiscoveryError
 from elastic_daemon.node.watchdog.process import read_known_gpus

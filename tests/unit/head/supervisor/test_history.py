@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from elastic_daemon.head.supervisor.history import HistoryWriter, restore_history
+from elastic_daemon.head.supervisor.state.history import HistoryWriter, restore_history
 from elastic_daemon.node.runtime.history_files import history_dir, previous_history_dir
 from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
 from elastic_daemon.settings.schema import Settings

@@ -8,7 +8,7 @@ import pytest
 from starlette.responses import PlainTextResponse
 
 from elastic_daemon.concurrency import BackgroundTasks
-from elastic_daemon.head.supervisor.http_servers import HttpServers
+from elastic_daemon.head.supervisor.http.servers import HttpServers
 from elastic_daemon.settings.sources import SettingsSources
 
 pytestmark = pytest.mark.long

@@ -21,8 +21,8 @@ from elastic_daemon.controller.membership import Status
 from elastic_daemon.head.master.process import EXIT_INTERNAL_ERROR
 from elastic_daemon.head.supervisor.actions import ActionExecutor
 from elastic_daemon.head.supervisor.expert_sources import CopyClassifier
-from elastic_daemon.head.supervisor.frontend_link import FrontendLink
-from elastic_daemon.head.supervisor.node_links import NodeLink
+from elastic_daemon.head.supervisor.links.frontend import FrontendLink
+from elastic_daemon.head.supervisor.links.nodes import NodeLink
 from elastic_daemon.head.supervisor.process import Supervisor
 from elastic_daemon.wire.codec import Decoder, encode
 from elastic_daemon.wire.control_server import ControlServer
@@ -199,7 +199,7 @@ async def test_late_gpu_verdict_clears_the_incarnations_that_ran_on_it(
     ).serve()
     monkeypatch.setattr(ActionExecutor, "execute", lambda _, actions: driver.actions.extend(actions))
     clock = SimpleNamespace(monotonic=lambda: driver.now, time=lambda: driver.now)
-    for module in ("control_loop", "verdicts"):
+    for module in ("control_loop", "links.verdicts"):
         monkeypatch.setattr(f"elastic_daemon.head.supervisor.{module}.time", clock)
     start_with(supervisor := supervisors.make(), driver.controller)
     supervisor.links.loop.dispatch(

@@ -23,12 +23,12 @@ from elastic_daemon.controller.nodes.head_failover import ReplicatedState
 from elastic_daemon.controller.nodes.timeouts import ESSENTIAL_NODE_TIMEOUT_S, NODE_TIMEOUT_S
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.supervisor.agent_links import AgentLinks
 from elastic_daemon.head.supervisor.leadership import make_join_terms
-from elastic_daemon.head.supervisor.node_links import NodeLink
-from elastic_daemon.head.supervisor.page_copies import MISSING_PAGE_TIMEOUT_S
+from elastic_daemon.head.supervisor.links.agents import AgentLinks
+from elastic_daemon.head.supervisor.links.nodes import NodeLink
+from elastic_daemon.head.supervisor.links.page_copies import MISSING_PAGE_TIMEOUT_S
+from elastic_daemon.head.supervisor.links.ranks import make_exit_event
 from elastic_daemon.head.supervisor.process import Supervisor
-from elastic_daemon.head.supervisor.rank_link import make_exit_event
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.wire import agent_messages as m
@@ -120,7 +120,7 @@ def terms(requirements: JoinRequirements) -> tuple[JoinRequirements, m.JoinConfi
 
 @pytest.fixture
 async def harness(supervisors, monkeypatch: pytest.MonkeyPatch) -> Harness:
-    monkeypatch.setattr("elastic_daemon.head.supervisor.agent_links.time", clock := Clock())
+    monkeypatch.setattr("elastic_daemon.head.supervisor.links.agents.time", clock := Clock())
     return Harness(supervisors.make(), clock)
 
 

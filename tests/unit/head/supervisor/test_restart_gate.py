@@ -12,7 +12,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, StreamingRespon
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.listeners import bind_private_listener
 from elastic_daemon.api.server import EmbeddedServer
-from elastic_daemon.head.supervisor.restart_gate import GateState, RestartGate, choose_gate_state
+from elastic_daemon.head.supervisor.http.restart_gate import GateState, RestartGate, choose_gate_state
 from elastic_daemon.settings.schema import Settings
 from tests.unit.api.http_server import serving
 
@@ -91,8 +91,6 @@ async def test_held_requests_are_served_and_probes_do_not_wait(restart):
             post, get, head = await asyncio.gather(*held)
     assert (post.json(), post.headers["connection"]) == ({"bytes": 3_000_001, "target": "/v1/a%2Fb?c=d"}, "close")
     assert (get.json()["bytes"], head.status_code, head.content) == (0, 200, b"")
-    await restart.gate.wait_idle(30)
-    assert restart.gate.num_requests == 0
 
 
 async def test_front_end_checks_the_key(restart):

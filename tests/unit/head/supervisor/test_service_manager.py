@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.head.supervisor import systemd
-from elastic_daemon.head.supervisor.systemd import SystemdReporter, format_status
+from elastic_daemon.head.supervisor.links import systemd
+from elastic_daemon.head.supervisor.links.systemd import SystemdReporter, format_status
 from elastic_daemon.settings.schema import Settings
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 

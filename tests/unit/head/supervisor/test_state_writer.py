@@ -9,8 +9,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor import state_writer
-from elastic_daemon.head.supervisor.state_writer import StateWriter
+from elastic_daemon.head.supervisor.state import writer as state_writer
+from elastic_daemon.head.supervisor.state.writer import StateWriter
 from elastic_daemon.node.runtime import state_files
 from elastic_daemon.node.runtime.state_files import load_barred, load_target
 from elastic_daemon.settings.sources import SettingsSources
@@ -104,17 +104,6 @@ async def test_cancelled_retry_cannot_overwrite_a_newer_value(disk, settings):
     slow.set()
     await newer
     assert load_target(settings) == 5
-
-
-async def test_upgrade_retries_pending_writes(disk, settings, supervisor):
-    supervisor._persistence._record.write(b"a snapshot")
-    supervisor.links.master.upgrade = AsyncMock()
-    await supervisor._persistence.writer.store(p.StoreBarred({"GPU-1": "why"}))
-    await supervisor.plane.upgrade()
-    await wait_until(lambda: disk.refused == 2)
-    disk.full = False
-    await supervisor.plane.upgrade()
-    await wait_until(lambda: load_barred(settings) == {"GPU-1": "why"})
 
 
 @pytest.mark.parametrize("full", [True, False])

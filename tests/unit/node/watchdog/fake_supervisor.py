@@ -11,9 +11,9 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.membership import RankState
 from elastic_daemon.controller.nodes.roster import Roster
-from elastic_daemon.head.supervisor.head_node import HeadNodeOwner
-from elastic_daemon.head.supervisor.node_reports import NodeReports
-from elastic_daemon.head.supervisor.verdicts import VerdictIntake
+from elastic_daemon.head.supervisor.links.head_node import HeadNodeOwner
+from elastic_daemon.head.supervisor.links.node_reports import NodeReports
+from elastic_daemon.head.supervisor.links.verdicts import VerdictIntake
 from elastic_daemon.node.watchdog.gpus import GpuAllowList, GpuListing
 from elastic_daemon.node.watchdog.handler import GpuRecords, WatchdogHandler
 from elastic_daemon.telemetry.events import EventLog

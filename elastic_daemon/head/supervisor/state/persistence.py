@@ -4,10 +4,9 @@ from collections.abc import Mapping
 
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.head.supervisor.links import Links
-from elastic_daemon.head.supervisor.state_writer import StateWriter, StoreAction
-from elastic_daemon.head.supervisor.stored_settings import StoredSettings
-from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot, save_snapshot
+from elastic_daemon.head.supervisor.links.build import Links
+from elastic_daemon.head.supervisor.state.snapshot import SupervisorSnapshot, save_snapshot
+from elastic_daemon.head.supervisor.state.writer import StateWriter, StoreAction
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
 from elastic_daemon.node.runtime.state_files import BARRED_FILE_NAME, load_barred
 from elastic_daemon.settings.schema import Device, Settings, WatchdogMode
@@ -22,10 +21,6 @@ class Persistence:
         self._inherited_barred = {} if predecessor is None else predecessor.barred
         on_disk = {} if predecessor is None else predecessor.barred_on_disk
         self.writer = StateWriter(links.get_settings(), self.save_snapshot, on_disk)
-
-    @property
-    def has_snapshot(self) -> bool:
-        return self._record.read() is not None
 
     @property
     def barred(self) -> dict[str, str]:
@@ -55,8 +50,7 @@ class Persistence:
     def save_snapshot(self) -> None:
         if (controller := self._controller_snapshot) is not None:
             links, barred = self._links, self.barred
-            settings = StoredSettings.from_settings(links.get_settings())
-            state = controller, settings, links.head_node.snapshot, barred, self.writer.barred_on_disk
+            state = controller, links.get_settings(), links.head_node.snapshot, barred, self.writer.barred_on_disk
             save_snapshot(self._record, SupervisorSnapshot(*state, links.head.saved_state))
             links.head.replicate(controller, barred)
 

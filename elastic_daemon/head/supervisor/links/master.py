@@ -13,12 +13,8 @@ from elastic_daemon.wire.master_messages import (
     CheckRuntimeDir,
     FromSupervisor,
     Notify,
-    ReplaceSupervisor,
     RuntimeDirStatus,
-    StartUpgrade,
-    SuccessorReady,
     SupervisorHeartbeat,
-    UpgradeRejected,
 )
 
 HEARTBEAT_INTERVAL_S = 0.5
@@ -28,18 +24,11 @@ DIR_CHECK_TIMEOUT_S = 0.5
 class MasterLink:
     """Sends never block, and `check_runtime_dir` waits only briefly, so a stuck master cannot stall a recovery."""
 
-    def __init__(
-        self,
-        connection: socket.socket,
-        on_dir_status: Callable[[RuntimeDirStatus], None],
-        on_replace: Callable[[], None],
-    ) -> None:
+    def __init__(self, connection: socket.socket, on_dir_status: Callable[[RuntimeDirStatus], None]) -> None:
         self._socket = connection
         self._socket.setblocking(False)
-        self._on_dir_status, self._on_replace = on_dir_status, on_replace
+        self._on_dir_status = on_dir_status
         self._dir_checked = asyncio.Event()
-        self._upgrade_result: asyncio.Future[SuccessorReady | UpgradeRejected] | None = None
-        self._upgrade_rejection: UpgradeRejected | None = None
         self._last_heartbeat_at = 0.0
         asyncio.get_running_loop().add_reader(connection, self._on_readable)
 
@@ -56,20 +45,6 @@ class MasterLink:
         if (now := time.monotonic()) - self._last_heartbeat_at >= HEARTBEAT_INTERVAL_S:
             self._last_heartbeat_at = now
             self.send(SupervisorHeartbeat())
-
-    async def upgrade(self, fingerprint: str) -> SuccessorReady | UpgradeRejected:
-        """Request a successor with this protocol fingerprint. It takes over after `SteppedDown`."""
-        if self._upgrade_rejection is not None:
-            return self._upgrade_rejection
-        if self._upgrade_result is None or self._upgrade_result.done():
-            self._upgrade_result = asyncio.get_running_loop().create_future()
-            self.send(StartUpgrade(fingerprint))
-        return await asyncio.shield(self._upgrade_result)
-
-    def disable_upgrades(self, reason: str) -> None:
-        """Reject the pending upgrade and all later ones."""
-        self._upgrade_rejection = UpgradeRejected(reason)
-        self._resolve_upgrade(self._upgrade_rejection)
 
     async def check_runtime_dir(self) -> None:
         """Have the master process recreate the runtime directory if it was deleted, since new children need it."""
@@ -88,15 +63,6 @@ class MasterLink:
         if not packet:  # the master process exited, which also kills this process
             asyncio.get_running_loop().remove_reader(self._socket)
             return
-        match FROM_MASTER.decode(packet):
-            case RuntimeDirStatus() as status:
-                self._on_dir_status(status)
-                self._dir_checked.set()
-            case ReplaceSupervisor():
-                self._on_replace()
-            case SuccessorReady() | UpgradeRejected() as result:
-                self._resolve_upgrade(result)
-
-    def _resolve_upgrade(self, result: SuccessorReady | UpgradeRejected) -> None:
-        if self._upgrade_result is not None and not self._upgrade_result.done():
-            self._upgrade_result.set_result(result)
+        if (status := FROM_MASTER.decode(packet)) is not None:
+            self._on_dir_status(status)
+            self._dir_checked.set()

@@ -3,13 +3,11 @@
 import pickle
 from dataclasses import dataclass
 
-import msgspec
-
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.head.supervisor.leadership import HeadSnapshot
-from elastic_daemon.head.supervisor.stored_settings import StoredSettings
 from elastic_daemon.node.node import NodeSnapshot
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
+from elastic_daemon.settings.schema import Settings
 
 
 @dataclass(frozen=True)
@@ -20,7 +18,7 @@ class SupervisorSnapshot:
     """
 
     controller: p.ControllerSnapshot
-    settings: StoredSettings
+    settings: Settings
     node: NodeSnapshot
     barred: dict[str, str]
     barred_on_disk: dict[str, str]
@@ -28,11 +26,10 @@ class SupervisorSnapshot:
 
 
 def save_snapshot(record: SharedRecord, snapshot: SupervisorSnapshot) -> None:
-    # Only builtins are pickled: a pickled class would tie the snapshot to that class's module path.
-    record.write(pickle.dumps(msgspec.to_builtins(snapshot)))
+    record.write(pickle.dumps(snapshot))  # all supervisors are forks of one process, so they have the same classes
 
 
 def load_snapshot(record: SharedRecord) -> SupervisorSnapshot | None:
-    """Return the snapshot of the previous supervisor, which had the same protocol fingerprint, if there was one."""
+    """Return the snapshot of the previous supervisor, if there was one."""
     data = record.read()
-    return None if data is None else msgspec.convert(pickle.loads(data), SupervisorSnapshot)
+    return None if data is None else pickle.loads(data)

@@ -7,7 +7,7 @@ import socket
 import threading
 
 from elastic_daemon.cluster.relay import StreamPair
-from elastic_daemon.head.supervisor.store_protocol import Client, KeyValueStore
+from elastic_daemon.head.supervisor.rendezvous.protocol import Client, KeyValueStore
 from elastic_daemon.node.loopback_peer import is_own_user
 from elastic_daemon.node.network import listen_on_loopback
 from elastic_daemon.wire.rank_messages import Rendezvous

@@ -13,7 +13,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from elastic_daemon.api.body_budget import Body, BodyBudget
 from elastic_daemon.api.error_responses import RejectedError, unavailable
 from elastic_daemon.api.paths import is_control_path
-from elastic_daemon.head.supervisor.relay import relay_request
+from elastic_daemon.head.supervisor.http.relay import relay_request
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.wire.tunnel import is_status_poll
 
@@ -41,8 +41,7 @@ class RestartGate:
         self.num_requests = 0  # held or being relayed
         self._get_settings = get_settings
         self._state = GateState.REFUSE
-        self._released, self._idle = asyncio.Event(), asyncio.Event()
-        self._idle.set()
+        self._released = asyncio.Event()
         self._budget = BodyBudget()
 
     def set_state(self, state: GateState) -> None:
@@ -51,12 +50,6 @@ class RestartGate:
             self._released.clear()
         else:
             self._released.set()
-
-    async def wait_idle(self, timeout_s: float) -> None:
-        """Wait at most `timeout_s` for the requests that would end with this process."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._idle.wait()
 
     def wrap_app(self, app: ASGIApp, relay_socket: str) -> ASGIApp:
         """`app` serves the control routes, and refuses other requests."""
@@ -82,7 +75,6 @@ class RestartGate:
             raise RejectedError(unavailable(f"{self.num_requests} requests are already waiting for the front end"))
         deadline = asyncio.get_running_loop().time() + settings.hold_timeout
         self.num_requests += 1
-        self._idle.clear()
         try:
             with self._budget.open(receive) as body:
                 await body.read()
@@ -99,8 +91,6 @@ class RestartGate:
                     disconnect.cancel()
         finally:
             self.num_requests -= 1
-            if not self.num_requests:
-                self._idle.set()
 
     async def _hold_and_relay(self, path: str, deadline: float, scope: Scope, body: Body, send: Send) -> None:
         try:

@@ -6,8 +6,8 @@ from typing import Any
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.nodes.fence_barrier import FenceBarrier
-from elastic_daemon.head.supervisor.frontend_link import FrontendLink
-from elastic_daemon.head.supervisor.node_links import NodeLinks
+from elastic_daemon.head.supervisor.links.frontend import FrontendLink
+from elastic_daemon.head.supervisor.links.nodes import NodeLinks
 from elastic_daemon.node.processes.exit_status import PROBE_TIMEOUT_REASON
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.control_server import RankPeer

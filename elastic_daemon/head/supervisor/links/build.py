@@ -11,20 +11,20 @@ from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.nodes.roster import Roster
 from elastic_daemon.controller.shutdown import EXIT_FRONTEND_FAILED
 from elastic_daemon.head.master.process import SupervisorResources
-from elastic_daemon.head.supervisor.agent_links import AgentLinks
 from elastic_daemon.head.supervisor.control_loop import ControlLoop
-from elastic_daemon.head.supervisor.frontend_link import FrontendLink, make_frontend_settings
-from elastic_daemon.head.supervisor.frontend_process import FrontendProcess
-from elastic_daemon.head.supervisor.head_node import HeadNodeOwner, make_node_config
-from elastic_daemon.head.supervisor.kv_transfers import KvTransferCoordinator
 from elastic_daemon.head.supervisor.leadership import Head
-from elastic_daemon.head.supervisor.master_link import MasterLink
-from elastic_daemon.head.supervisor.node_links import NodeLink, NodeLinks
-from elastic_daemon.head.supervisor.node_reports import NodeReports
-from elastic_daemon.head.supervisor.rank_link import RankLinks
-from elastic_daemon.head.supervisor.systemd import SystemdReporter
-from elastic_daemon.head.supervisor.takeover import SupervisorSnapshot
-from elastic_daemon.head.supervisor.verdicts import VerdictIntake
+from elastic_daemon.head.supervisor.links.agents import AgentLinks
+from elastic_daemon.head.supervisor.links.frontend import FrontendLink, make_frontend_settings
+from elastic_daemon.head.supervisor.links.frontend_process import FrontendProcess
+from elastic_daemon.head.supervisor.links.head_node import HeadNodeOwner, make_node_config
+from elastic_daemon.head.supervisor.links.kv_transfers import KvTransferCoordinator
+from elastic_daemon.head.supervisor.links.master import MasterLink
+from elastic_daemon.head.supervisor.links.node_reports import NodeReports
+from elastic_daemon.head.supervisor.links.nodes import NodeLink, NodeLinks
+from elastic_daemon.head.supervisor.links.ranks import RankLinks
+from elastic_daemon.head.supervisor.links.systemd import SystemdReporter
+from elastic_daemon.head.supervisor.links.verdicts import VerdictIntake
+from elastic_daemon.head.supervisor.state.snapshot import SupervisorSnapshot
 from elastic_daemon.node.node import Node
 from elastic_daemon.node.runtime.directory import RuntimePaths
 from elastic_daemon.settings.schema import Settings
@@ -69,7 +69,6 @@ def build_links(
     resources: SupervisorResources,
     predecessor: SupervisorSnapshot | None,
     open_public_port: Callable[[], None],
-    on_service_restart: Callable[[], None],
 ) -> Links:
     """`open_public_port` is called whenever no front end accepts connections."""
     settings, runtime = get_settings(), resources.runtime
@@ -83,8 +82,8 @@ def build_links(
             events.record("runtime_dir_lost", {"runtime_dir": str(settings.runtime_dir), "trouble": status.error})
             loop.dispatch(p.RuntimeDirLost(status.error))
 
-    master = MasterLink(resources.master_link, on_runtime_dir_status, on_service_restart)
-    is_ready = resources.ready_notified and predecessor is not None and predecessor.controller.served
+    master = MasterLink(resources.master_link, on_runtime_dir_status)
+    is_ready = predecessor is not None and predecessor.controller.served
     notifier = SystemdNotifier(resources.supervision, master.notify, ready=is_ready)
     systemd = SystemdReporter(settings, notifier, master.send_heartbeat)
 

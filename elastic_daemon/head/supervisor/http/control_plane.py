@@ -9,29 +9,20 @@ from elastic_daemon import __version__
 from elastic_daemon.api.operation_tracker import OperationTracker
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import BuildView, HealthView, PlacementView
-from elastic_daemon.errors import StartError
-from elastic_daemon.head.supervisor.fingerprint import protocol_fingerprint
-from elastic_daemon.head.supervisor.head_node import describe_watchdog
-from elastic_daemon.head.supervisor.links import Links
-from elastic_daemon.head.supervisor.persistence import Persistence
+from elastic_daemon.head.supervisor.links.build import Links
+from elastic_daemon.head.supervisor.links.head_node import describe_watchdog
 from elastic_daemon.head.supervisor.reload import Reloader
-from elastic_daemon.head.supervisor.restart_gate import RestartGate
+from elastic_daemon.head.supervisor.state.persistence import Persistence
 from elastic_daemon.node.watchdog.process import read_known_gpus
 from elastic_daemon.settings.reference import mask_settings
 from elastic_daemon.settings.schema import WatchdogMode
-from elastic_daemon.wire.master_messages import SteppedDown, UpgradeRejected
 from elastic_daemon.wire.zygote_messages import ModelInfo
 from watchdog.gpu_names import resolve_gpu_uuid
 
-RELAY_WAIT_S = 30.0
-"""How long an upgrade waits for the requests that pass through this supervisor after a restart of the front end."""
-
 
 class SupervisorControlPlane:
-    def __init__(
-        self, links: Links, persistence: Persistence, restart_gate: RestartGate, reloader: Reloader, url: str
-    ) -> None:
-        self._links, self._persistence, self._restart_gate, self._reloader = links, persistence, restart_gate, reloader
+    def __init__(self, links: Links, persistence: Persistence, reloader: Reloader, url: str) -> None:
+        self._links, self._persistence, self._reloader = links, persistence, reloader
         self.url = url
         self.events, self.metrics, self.recoveries = links.events, links.metrics, links.frontend.recoveries
         self.max_ranks = links.get_settings().effective_max_ranks
@@ -120,27 +111,8 @@ class SupervisorControlPlane:
         self._persistence.save_snapshot()  # the watchdog may not have received the release yet
         return gpu
 
-    async def upgrade(self) -> str:
-        """Start a successor from the installed code and return its version, or raise StartError.
-
-        The successor takes over after `step_down`.
-        """
-        if not self._persistence.has_snapshot:
-            raise StartError("the daemon is still starting and has no state to hand over; retry once it is serving")
-        await self._restart_gate.wait_idle(RELAY_WAIT_S)
-        self._links.tasks.spawn(self._persistence.writer.flush())  # the successor would not retry a failed write
-        result = await self._links.master.upgrade(protocol_fingerprint())
-        if isinstance(result, UpgradeRejected):
-            self.events.record("upgrade_failed", {"reason": result.reason})
-            raise StartError(result.reason)
-        return result.version
-
-    def step_down(self) -> None:
-        self.metrics.save()
-        self._links.master.send(SteppedDown())
-
 
 def _describe_build(model: ModelInfo | None, weights_id: str) -> BuildView:
     if model is None:
         return BuildView()
-    return BuildView(__version__, model.release, model.vllm_version, weights_id, model.commit)
+    return BuildView(__version__, __version__, model.vllm_version, weights_id, model.commit)

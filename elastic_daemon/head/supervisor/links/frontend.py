@@ -13,7 +13,7 @@ from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.head.supervisor import affected_responses
+from elastic_daemon.head.supervisor.links import affected_responses
 from elastic_daemon.node.processes.event_loop_liveness import HangDetector
 from elastic_daemon.node.processes.exit_status import may_be_caused_by_request
 from elastic_daemon.settings.schema import Settings

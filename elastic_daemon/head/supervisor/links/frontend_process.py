@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, ElasticError
-from elastic_daemon.head.supervisor.master_link import MasterLink
+from elastic_daemon.head.supervisor.links.master import MasterLink
 from elastic_daemon.node.processes.launcher import ChildProcess, ZygoteClient
 from elastic_daemon.node.ranks import dump_stacks_and_kill
 from elastic_daemon.node.runtime.directory import RuntimePaths

@@ -12,9 +12,9 @@ from elastic_daemon.controller.health_report import WatchdogView
 from elastic_daemon.controller.membership import SERVING_STATES
 from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.head.supervisor.control_loop import ControlLoop
-from elastic_daemon.head.supervisor.master_link import MasterLink
-from elastic_daemon.head.supervisor.node_reports import NodeReports
-from elastic_daemon.head.supervisor.verdicts import live_rank_gpus
+from elastic_daemon.head.supervisor.links.master import MasterLink
+from elastic_daemon.head.supervisor.links.node_reports import NodeReports
+from elastic_daemon.head.supervisor.links.verdicts import live_rank_gpus
 from elastic_daemon.node.node import Node, NodeConfig
 from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuDiscoveryError
 from elastic_daemon.node.watchdog.handler import WatchedRanks

@@ -7,10 +7,10 @@ from typing import assert_never
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.nodes.roster import Roster
-from elastic_daemon.head.supervisor.frontend_link import FrontendLink
-from elastic_daemon.head.supervisor.kv_transfers import KvTransferCoordinator
-from elastic_daemon.head.supervisor.rank_link import RankLinks, make_exit_event
-from elastic_daemon.head.supervisor.verdicts import VerdictIntake
+from elastic_daemon.head.supervisor.links.frontend import FrontendLink
+from elastic_daemon.head.supervisor.links.kv_transfers import KvTransferCoordinator
+from elastic_daemon.head.supervisor.links.ranks import RankLinks, make_exit_event
+from elastic_daemon.head.supervisor.links.verdicts import VerdictIntake
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire import node_messages as m
 from elastic_daemon.wire.zygote_messages import DownloadProgress

@@ -18,9 +18,9 @@ from elastic_daemon.controller.nodes import roster as r
 from elastic_daemon.controller.nodes.admission import Admission, JoinRequirements
 from elastic_daemon.controller.nodes.head_failover import Adoption, ReplicatedState
 from elastic_daemon.controller.nodes.timeouts import CanServeWithout, NodeTimeouts
-from elastic_daemon.head.supervisor.node_links import NodeLink, NodeLinks
-from elastic_daemon.head.supervisor.node_reports import NodeReports
-from elastic_daemon.head.supervisor.page_copies import PageCopies
+from elastic_daemon.head.supervisor.links.node_reports import NodeReports
+from elastic_daemon.head.supervisor.links.nodes import NodeLink, NodeLinks
+from elastic_daemon.head.supervisor.links.page_copies import PageCopies
 from elastic_daemon.node.watchdog.reports import ReportRejected
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire import agent_messages as m
@@ -54,6 +54,7 @@ class AgentLinks:
         self._admission = Admission(roster, __version__, node_protocol())
         self._timeouts = NodeTimeouts(roster, time.monotonic())
         self.pages = PageCopies(runtime_dir)
+        self.keeps_ranks = False  # whether agents keep their ranks after a shutdown, for the next head
         self._agents: dict[str, _Agent] = {}
         self._invitation: m.JoinConfig | None = None
         self._state: ReplicatedState | None = None
@@ -157,9 +158,9 @@ class AgentLinks:
             for name in self._agents:
                 self.send(name, m.ShutdownStarted(within_s))
 
-    def shut_down(self, *, keep_ranks: bool) -> None:
+    def shut_down(self) -> None:
         for name in tuple(self._agents):
-            self._agents.pop(name).peer.send(m.Shutdown(keep_ranks))
+            self._agents.pop(name).peer.send(m.Shutdown(self.keeps_ranks))
             self._links.remove(name)
         self._roster.forget_workers()
 

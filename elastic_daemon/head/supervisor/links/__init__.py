@@ -1,0 +1,1 @@
+"""The supervisor's connections to the other processes. `build.py` creates them all."""

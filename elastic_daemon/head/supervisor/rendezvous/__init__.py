@@ -1,0 +1,1 @@
+"""The server of torch's TCPStore, through which ranks connect their groups."""

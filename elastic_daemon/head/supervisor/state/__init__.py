@@ -1,0 +1,1 @@
+"""What outlives a supervisor: its snapshot, the state files and the history."""
