@@ -98,11 +98,11 @@ def deploy(layout: str, serve_args: Sequence[str]) -> Iterator[tuple[GatewayProc
         yield gateway.wait_until_ready(count), daemons
 
 
-async def stream_during(url: str, action: asyncio.Future[None]) -> list[StreamResult]:
+async def stream_during(url: str, tokens: int, action: asyncio.Future[None]) -> list[StreamResult]:
     async def repeat(client: httpx.AsyncClient, number: int) -> list[StreamResult]:
         streams: list[StreamResult] = []
         while not action.done():
-            streams.append(await run_stream(client, f"add {number} + {len(streams)} =", TOKENS))
+            streams.append(await run_stream(client, f"add {number} + {len(streams)} =", tokens))
         return streams
 
     async with httpx.AsyncClient(base_url=url, timeout=None, trust_env=False) as client:
@@ -111,7 +111,7 @@ async def stream_during(url: str, action: asyncio.Future[None]) -> list[StreamRe
     return [stream for streams in results for stream in streams]
 
 
-async def measure_layout(gateway: GatewayProcess, daemons: Sequence[Service], steady_s: float) -> Result:
+async def measure_layout(gateway: GatewayProcess, daemons: Sequence[Service], tokens: int, steady_s: float) -> Result:
     restart_s = 0.0
 
     def restart_in_turn() -> None:
@@ -125,8 +125,8 @@ async def measure_layout(gateway: GatewayProcess, daemons: Sequence[Service], st
         restart_s = time.monotonic() - started_at
 
     for _ in range(2):  # the first is a warm-up
-        steady = await stream_during(gateway.url, asyncio.ensure_future(asyncio.sleep(steady_s)))
-    streams = await stream_during(gateway.url, asyncio.ensure_future(asyncio.to_thread(restart_in_turn)))
+        steady = await stream_during(gateway.url, tokens, asyncio.ensure_future(asyncio.sleep(steady_s)))
+    streams = await stream_during(gateway.url, tokens, asyncio.ensure_future(asyncio.to_thread(restart_in_turn)))
     return Result(
         sum(stream.tokens for stream in steady) / (max(stream.ended for stream in steady) - steady[0].started),
         median(stream.arrivals[0] - stream.started for stream in steady),
@@ -141,7 +141,7 @@ async def measure(report: RestartReport, args: argparse.Namespace) -> None:
     for layout in args.layouts:
         log_progress(layout)
         with deploy(layout, args.serve_args) as (gateway, daemons):
-            report.results[layout] = result = await measure_layout(gateway, daemons, args.seconds)
+            report.results[layout] = result = await measure_layout(gateway, daemons, args.tokens, args.seconds)
         if result.lost:
             report.problems.append(f"{layout}: {result.lost} requests were lost")
 
@@ -149,6 +149,7 @@ async def measure(report: RestartReport, args: argparse.Namespace) -> None:
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("restart", __doc__)
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=LAYOUTS, help="default: all")
+    add_count(parser, "--tokens", TOKENS, "tokens per stream")
     add_count(parser, "--seconds", STEADY_S, "seconds of load that measure the throughput", "S")
     add_serve_args(parser, "flags of `serve`, such as --model")
     return parser

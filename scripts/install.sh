@@ -146,7 +146,9 @@ install_all() {
     systemctl daemon-reload
     \$EDITOR $CONFDIR/elastic-daemon.toml
     systemctl enable --now elastic-watchdog.service elastic-daemon.service
-[install] on a worker node, instead of the last two lines:
+[install] to keep requests alive when the daemon fails or restarts, set up elastic-gateway.service:
+    $DOCDIR/docs/deploy.md
+[install] on a worker node, instead of elastic-daemon.toml and its services:
     \$EDITOR $CONFDIR/agent.env
     systemctl enable --now elastic-agent.service
 EOT

@@ -30,6 +30,10 @@ def machine(tmp_path):
         booted.path(f"{CONFIG}/gateway-key").write_text(KEY)
         make_hosts_key(booted.path(f"{CONFIG}/hosts.pem"))
         booted.run("systemd-tmpfiles", "--create", "/usr/local/lib/tmpfiles.d/elastic-daemon.conf")
+        # A copy that a test can change.
+        booted.run("sh", "-c", "mkdir /opt/installed && cd /opt/source && cp -a elastic_daemon watchdog /opt/installed")
+        [path_file] = booted.path("/opt/venv/lib").glob("*/site-packages/daemon.pth")
+        path_file.write_text("/opt/installed\n/opt/packages\n")
         yield booted
         print(booted.journal())  # shown if the test has failed
 
@@ -43,12 +47,8 @@ def wait_for_upstreams(count):
 
 
 def install_other_rank_code(machine):
-    """Give each new program a changed copy of a module that ranks run."""
-    [packages] = machine.path("/opt/venv/lib").glob("*/site-packages")
-    machine.run("sh", "-c", "mkdir /opt/next && cp -a /opt/source/elastic_daemon /opt/source/watchdog /opt/next")
-    with machine.path("/opt/next/elastic_daemon/rank/process.py").open("a") as module:
+    with machine.path("/opt/installed/elastic_daemon/rank/process.py").open("a") as module:
         module.write("# the next version\n")
-    (packages / "daemon.pth").write_text("/opt/next\n/opt/packages\n")
 
 
 def test_two_daemons_are_upgraded_in_turn(machine):
