@@ -9,7 +9,6 @@
 # VENV        an existing environment with the daemon; by default, one for NVIDIA GPUs is created in
 #             PREFIX/lib/elastic-daemon/venv
 # PYTHON      the Python that creates it (the version in .python-version, or else python3)
-# SYSTEMD     the systemd version of the target (default: this machine's)
 #
 # This only copies files. It prints the remaining steps.
 set -euo pipefail
@@ -19,7 +18,6 @@ PREFIX="${PREFIX:-/usr/local}"
 SYSCONFDIR="${SYSCONFDIR:-/etc}"
 DESTDIR="${DESTDIR:-}"
 PYTHON="${PYTHON:-$(command -v "python$(<.python-version)" || echo python3)}"
-SYSTEMD="${SYSTEMD:-$(systemctl --version 2>/dev/null | sed -n '1s/^systemd \([0-9]*\).*/\1/p' || true)}"
 
 BINDIR="$PREFIX/bin"
 UNITDIR="$PREFIX/lib/systemd/system"
@@ -31,7 +29,6 @@ OWN_VENV="$PREFIX/lib/elastic-daemon/venv"
 GPU_NODES="$PREFIX/lib/elastic-daemon/make-gpu-nodes"
 UNITS=(elastic-daemon.service elastic-watchdog.service elastic-gpu-nodes.service elastic-agent.service
   elastic-gateway.service)
-RELOAD="$UNITDIR/elastic-daemon.service.d/notify-reload.conf"
 
 # The manual, and the alert rules and dashboard that it links to.
 DOCUMENTS=(README.md CHANGELOG.md LICENSE docs deploy)
@@ -111,11 +108,6 @@ make_venv() {
     -c requirements/cuda.txt ".[cuda]"
 }
 
-remove_drop_in() {
-  rm -f "$DESTDIR$RELOAD"
-  if [[ -d "$DESTDIR${RELOAD%/*}" ]]; then rmdir --ignore-fail-on-non-empty "$DESTDIR${RELOAD%/*}"; fi
-}
-
 install_all() {
   local unit venv="${VENV:-$OWN_VENV}" runnable="${VENV:-$DESTDIR$OWN_VENV}"
   if [[ -z "${VENV:-}" ]]; then make_venv; fi
@@ -126,8 +118,6 @@ install_all() {
   put_completions elastic-watchdog watchdog.cli "$runnable"
   put 0755 systemd/make-gpu-nodes.sh "$GPU_NODES"
   for unit in "${UNITS[@]}"; do put_rendered 0644 "systemd/$unit" "$UNITDIR/$unit"; done
-  remove_drop_in
-  if ((${SYSTEMD:-0} >= 253)); then put 0644 systemd/notify-reload.conf "$RELOAD"; fi
   put 0644 systemd/sysusers.conf "$SYSUSERSDIR/elastic-daemon.conf"
   put_rendered 0644 systemd/tmpfiles.conf "$TMPFILESDIR/elastic-daemon.conf"
   put_once 0644 systemd/elastic-daemon.toml "$CONFDIR/elastic-daemon.toml"
@@ -159,7 +149,6 @@ uninstall_all() {
   local target directory
   rm -f "$DESTDIR$BINDIR/elastic-daemon" "$DESTDIR$BINDIR/elastic-watchdog" "$DESTDIR$GPU_NODES" \
     "${UNITS[@]/#/$DESTDIR$UNITDIR/}" "$DESTDIR$SYSUSERSDIR/elastic-daemon.conf" "$DESTDIR$TMPFILESDIR/elastic-daemon.conf"
-  remove_drop_in
   remove_documents
   for target in "${COMPLETIONS[@]}"; do
     rm -f "$DESTDIR$PREFIX/${target//@/elastic-daemon}" "$DESTDIR$PREFIX/${target//@/elastic-watchdog}"

@@ -88,7 +88,7 @@ examples:
   elastic-daemon automation                              show the current state
   elastic-daemon automation off                          for maintenance: restore no rank, act on no verdict
   elastic-daemon automation on
-The daemon still recovers from process exits while automation is off. A restart turns it back on.
+The daemon still recovers from process exits while automation is off. A restart of the ranks turns it back on.
 {OPERATION_EXIT_HELP}"""
 
 AUTOSCALE_EXAMPLES = f"""\

@@ -350,6 +350,8 @@ class Agent:
         """Configure the head's model, once per daemon, and report the result."""
         async with self._join_lock:
             await self._switch_daemon(invitation)
+            if not self._node.ranks.pids:
+                self._proxy.drop_waiting()
             self._proxy.admit_ranks(self._daemon_id)
             try:
                 self._ready = self._ready or await self._configure(invitation.configure)

@@ -184,6 +184,11 @@ class RankProxy:
         if head_id == self._head_id:
             self._ranks_admitted.set()
 
+    def drop_waiting(self) -> None:
+        """Close the connections that wait for a head. If their ranks are dead, a new one may reuse their identity."""
+        for task in self._relay_tasks - self._relaying:
+            task.cancel()
+
     def pop_cut_off(self, before: float) -> list[int]:
         """Return the pids of the ranks that were cut off before this time. The caller must kill them."""
         pids = [pid for pid, at in self.cut_off.items() if at < before]

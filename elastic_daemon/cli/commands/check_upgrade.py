@@ -11,11 +11,12 @@ from elastic_daemon.errors import MANUAL_URL, ConfigError, ElasticError, describ
 def run_check_upgrade(url: str) -> int:
     """Return 0 if compatible. Raise ConfigError (status 2) if not, and ElasticError (status 1) without an answer."""
     running = _fetch_description(url if "://" in url else f"http://{url}")
-    ours, theirs = describe()["version"], running.get("version", "unknown")
-    if found := differences(running):
+    installed = describe()
+    ours, theirs = installed["version"], running.get("version", "unknown")
+    if found := differences(installed, running):
         raise ConfigError(
             f"this installation ({ours}) cannot join the running group ({theirs}): {'; '.join(found)}. "
-            f"Start a second group and switch traffic to it: see {MANUAL_URL}/docs/kubernetes.md"
+            f"Roll it out as a second group: see {MANUAL_URL}/docs/upgrade.md"
         )
     print(f"This installation ({ours}) can join the running group ({theirs}).")
     return 0

@@ -7,6 +7,7 @@ import hashlib
 import os
 import socket
 import ssl
+import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -46,7 +47,8 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger(__name__)
 
-RESTART_CHECK_TIMEOUT_S = 5.0
+RESTART_CHECK_TIMEOUT_S = 15.0
+CONTACT_SETTINGS = ("host", "port", "tls", "gateway_secret", "hosts_listen", "hosts_key")
 
 
 @dataclass(frozen=True)
@@ -181,8 +183,8 @@ class Head:
             return await self._election.redirect_clients()
         try:
             async with asyncio.timeout(RESTART_CHECK_TIMEOUT_S):
-                obstacles = await run_in_daemon_thread(partial(find_rank_changes, self._settings, sources))
-        except (ConfigError, OSError) as error:
+                obstacles = await run_in_daemon_thread(partial(find_restart_obstacles, self._settings, sources))
+        except (ConfigError, OSError, subprocess.SubprocessError) as error:
             obstacles = [str(error) or "the settings cannot be read in time"]
         own_ranks = self._roster.pids.keys() - self._roster.worker_ranks.keys()
         if (controller := self._loop.controller) is None or not controller.can_serve_without(own_ranks):
@@ -237,12 +239,15 @@ def digest_config(configure: Configure, *more: str) -> str:
     return hashlib.sha256(encode(configure) + "".join(more).encode()).hexdigest()[:16]
 
 
-def find_rank_changes(running: Settings, sources: SettingsSources) -> list[str]:
-    """Return why a head that starts now could not adopt this one's ranks. Raise ConfigError or OSError."""
-    changes = compatibility.differences(compatibility.describe_running())
-    if make_configure_request(sources.load().settings) != make_configure_request(running):
-        changes.append("the model or the settings of ranks have changed")
-    return changes
+def find_restart_obstacles(running: Settings, sources: SettingsSources) -> list[str]:
+    """Return why a head that starts now could not continue this one's requests on its ranks."""
+    configured, installed = sources.load().settings, compatibility.describe_installed(RESTART_CHECK_TIMEOUT_S)
+    obstacles = compatibility.differences(installed, compatibility.describe_running())
+    if make_configure_request(configured) != make_configure_request(running):
+        obstacles.append("the model or the settings of ranks have changed")
+    if any(getattr(configured, name) != getattr(running, name) for name in CONTACT_SETTINGS):
+        obstacles.append("agents or gateways need other settings to reach the next head")
+    return obstacles
 
 
 def get_daemon_id() -> str:

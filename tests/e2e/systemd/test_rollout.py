@@ -56,7 +56,7 @@ def test_two_daemons_are_upgraded_in_turn(machine):
     [copy_unit] = (command.line for command in commands() if command.line.startswith("sed -e 's/--watchdog"))
     machine.run("sh", "-c", copy_unit)
     with machine.path(f"{CONFIG}/gateway.env").open("a") as settings:
-        settings.write("UPSTREAMS=http://127.0.0.1:8000 http://127.0.0.1:8001\n")
+        settings.write("UPSTREAMS=http://127.0.0.1:8000 http://127.0.0.1:8002\n")
     machine.run("systemctl", "daemon-reload")
     machine.run("systemctl", "start", DAEMON, SECOND_DAEMON, GATEWAY, timeout_s=300)
     wait_for_upstreams(2)

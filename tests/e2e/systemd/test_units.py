@@ -57,6 +57,15 @@ def test_reload_returns_once_it_is_complete(machine: SystemdContainer) -> None:
 
 
 @pytest.mark.ci
+def test_reload_of_invalid_settings_fails(machine: SystemdContainer) -> None:
+    before, settings = machine.processes(), machine.path("/etc/elastic-daemon/elastic-daemon.toml")
+    settings.write_text((valid := settings.read_text()) + "hold_timeout = never\n")
+    assert machine.try_run("systemctl", "reload", DAEMON).returncode != 0
+    settings.write_text(valid)
+    assert machine.processes() == before and machine.show("ActiveState") == "active"
+
+
+@pytest.mark.ci
 def test_restart_finishes_running_requests_and_replaces_every_process(machine: SystemdContainer) -> None:
     before = machine.processes()
     with machine.network():

@@ -194,6 +194,21 @@ async def test_rank_with_a_broken_link_reaches_the_next_head_once_admitted(socke
         (await asyncio.wait_for(held, 10))[1].close()
 
 
+async def test_what_a_dead_rank_has_sent_does_not_reach_the_next_head(socket_dir: Path, key: Path) -> None:
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        write_head_file(cluster.head_dir / "scratch", cluster.store, second := HeadInfo("second", "lease", 2))
+        cluster.proxy.follow(second.id, "127.0.0.1")
+        reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
+        writer.write(b"hello")
+        closed = asyncio.create_task(reader.read())
+        assert not (await asyncio.wait([closed], timeout=0.2))[0]
+        cluster.proxy.drop_waiting()
+        cluster.proxy.admit_ranks(second.id)
+        assert await asyncio.wait_for(closed, 10) == b"" and not cluster.writers
+        writer.close()
+        (await open_and_echo(socket_dir))[1].close()
+
+
 async def test_ranks_reach_only_the_followed_head(socket_dir: Path, key: Path) -> None:
     async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
         established, writer = await open_and_echo(socket_dir)

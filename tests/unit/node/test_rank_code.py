@@ -28,7 +28,7 @@ from elastic_daemon.node.processes.installed_code import read_sources
 def test_change_of_a_module(module, counts, monkeypatch):
     before, sources = compatibility.describe(), read_sources()
     monkeypatch.setattr(rank_code, "read_sources", lambda: sources | {module: sources[module] + b"changed = 1\n"})
-    assert bool(compatibility.differences(before)) == counts
+    assert bool(compatibility.differences(compatibility.describe(), before)) == counts
 
 
 @pytest.mark.parametrize(

@@ -235,24 +235,6 @@ def test_device_nodes_of_all_gpus_are_created(installed: Path, tmp_path: Path) -
     assert run.stdout.decode().splitlines() == ["-c 255", "-u -c 0", "-c 0", "-c 1", "-c 10"]
 
 
-@pytest.mark.parametrize("version", ["252", "253"])
-def test_reload_waits_for_completion(version: str, tmp_path: Path) -> None:
-    """An older systemd ignores an unknown Type=, and would never see that the service is ready."""
-    venv = environment(tmp_path / "venv")
-    for other in ("260", version):  # An upgrade must remove the earlier drop-in.
-        make("install", tmp_path, venv, SYSTEMD=other)
-    drop_ins = path_of(tmp_path, f"{UNITS[0]}.d")
-    if version == "252":
-        assert not drop_ins.exists()
-        [signals, waits] = setting(tmp_path, UNITS[0], "ExecReload")
-        assert (signals, waits) == ("/bin/kill -HUP $MAINPID", "/bin/sleep 1")
-    else:
-        [drop_in] = drop_ins.iterdir()
-        assert drop_in.read_text().splitlines()[1:] == ["[Service]", "Type=notify-reload", "ExecReload="]
-    make("uninstall", tmp_path, venv)
-    assert not drop_ins.exists()
-
-
 @pytest.mark.parametrize("name", [UNITS[0], AGENT])
 def test_start_rate_is_limited(name: str, installed: Path) -> None:
     """Starts that each run into their timeout must fit in the interval, or the limit would never be reached."""
