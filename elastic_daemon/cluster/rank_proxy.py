@@ -133,6 +133,7 @@ class RankProxy:
         self.cut_off: dict[int, float] = {}  # by pid: when the connection broke
         self._servers: list[asyncio.Server] = []
         self._relay_tasks: set[asyncio.Task[None]] = set()
+        self._waiting: set[asyncio.Task[None]] = set()  # those that wait for a head
         self._relaying: set[asyncio.Task[Any]] = set()  # those that are not held
         self._control_socket: socket.socket | None = None
         self.store_host, self.store_port = "", 0
@@ -186,7 +187,7 @@ class RankProxy:
 
     def drop_waiting(self) -> None:
         """Close the connections that wait for a head. If their ranks are dead, a new one may reuse their identity."""
-        for task in self._relay_tasks - self._relaying:
+        for task in self._waiting:
             task.cancel()
 
     def pop_cut_off(self, before: float) -> list[int]:
@@ -223,9 +224,12 @@ class RankProxy:
         gate, task = self._head_found if is_agent else self._ranks_admitted, asyncio.current_task()
         assert task is not None
         with contextlib.closing(local), contextlib.suppress(TimeoutError):
+            self._waiting.add(task)
+            task.add_done_callback(self._waiting.discard)
             async with asyncio.timeout(HOLD_TIMEOUT_S):
                 while not gate.is_set():
                     await gate.wait()
+            self._waiting.remove(task)
             self._relaying.add(task)
             task.add_done_callback(self._relaying.discard)
             if not (endpoint in ZMQ_ENDPOINTS and pid in self.cut_off):
