@@ -56,6 +56,31 @@ def run_fake_engines(pipe: Connection, _: Any, config: FakeEngineConfig) -> None
                 engine.step()
 
 
+def make_ready_response(rank: int) -> bytes:
+    from vllm.v1.engine import EngineCoreReadyResponse
+
+    ready = EngineCoreReadyResponse(
+        max_model_len=MAX_MODEL_LEN,
+        num_gpu_blocks=1 << 20,
+        block_size=16,
+        dp_stats_address=None,
+        dtype="float32",
+        vllm_version="",
+        world_size=1,
+        data_parallel_size=1,
+        tensor_parallel_size=1,
+        pipeline_parallel_size=1,
+        decode_context_parallel_size=1,
+        data_parallel_rank=rank,
+        max_num_seqs=1024,
+        max_num_batched_tokens=8192,
+        instance_id="",
+        supports_lora=False,
+        max_loras=0,
+    )
+    return msgspec.msgpack.encode(ready)
+
+
 class _IdleDetector:
     def __init__(self, pid: int) -> None:
         self._status = Path(f"/proc/{pid}/task/{pid}/status")
@@ -78,7 +103,7 @@ class _IdleDetector:
 
 class _FakeEngine:
     def __init__(self, config: FakeEngineConfig, context: zmq.Context[Any]) -> None:
-        from vllm.v1.engine import EngineCoreReadyResponse, EngineCoreRequest
+        from vllm.v1.engine import EngineCoreRequest
         from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
         self._config = config
@@ -92,26 +117,7 @@ class _FakeEngine:
         self._prompt_lengths: dict[str, int] = {}  # of requests that have no token yet
         rng = random.Random(config.incarnation)
         self._tokens = [[rng.randrange(FIRST_TOKEN_ID, config.vocab_size)] for _ in range(TOKEN_POOL_SIZE)]
-        ready = EngineCoreReadyResponse(
-            max_model_len=MAX_MODEL_LEN,
-            num_gpu_blocks=1 << 20,
-            block_size=16,
-            dp_stats_address=None,
-            dtype="float32",
-            vllm_version="",
-            world_size=1,
-            data_parallel_size=1,
-            tensor_parallel_size=1,
-            pipeline_parallel_size=1,
-            decode_context_parallel_size=1,
-            data_parallel_rank=config.incarnation,
-            max_num_seqs=1024,
-            max_num_batched_tokens=8192,
-            instance_id="",
-            supports_lora=False,
-            max_loras=0,
-        )
-        self.ready_response: bytes = msgspec.msgpack.encode(ready)
+        self.ready_response = make_ready_response(config.incarnation)
 
     @property
     def has_requests(self) -> bool:
