@@ -1,12 +1,12 @@
-"""Applies the decisions of `fair_share` to vLLM's scheduler."""
+"""Applies the decisions of `fair_share`, and the groups' prefill budget, to vLLM's scheduler."""
 
 import itertools
 import math
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -17,6 +17,7 @@ from vllm.v1.request import Request
 from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.patches.scheduler import Scheduler032, blocking_adapter
 from elastic_daemon.rank.engine.fair_share import FairShare, Plan, Room
+from elastic_daemon.rank.engine.prefill_budget import GroupBudget
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.requests.request_group import get_group
 from elastic_daemon.vllm_compat.requests.resume_request import has_output
@@ -26,10 +27,18 @@ _Base: Any = Scheduler032 if VLLM.needs_scheduler_fixes else Scheduler
 _PRIORITY_ORDER = attrgetter("priority", "arrival_time", "request_id")
 
 
+class _GroupStep(NamedTuple):
+    step: SchedulerOutput
+    scheduled_at: float
+    tokens: int  # of the groups' prompts
+
+
 class FairScheduler(_Base):
     """While a group shares the rank, each pass runs first come, first served on lists in the planned order.
 
     The plan includes priorities, and the real queue keeps its own order. Other passes are vLLM's own.
+
+    A lone group's prefill is limited too: other ranks wait for the step, and so does a request that arrives during it.
     """
 
     running: list[Request]
@@ -44,6 +53,11 @@ class FairScheduler(_Base):
             attrgetter("priority") if self._by_priority else lambda _: 0,
             has_output,
         )
+        self._group_budget = GroupBudget(self.max_num_scheduled_tokens)
+        self._group_steps: deque[_GroupStep] = deque()
+        self._previous_output_at = 0.0
+        self._plan: Plan[Request] | None = None  # while vLLM's pass follows it
+        self._reserves_room = False  # in that pass, a sequence within its group's share waits for tokens
 
     def add_request(self, request: Request) -> None:
         if (group := get_group(request.sampling_params)) is not None and request.request_id not in self.requests:
@@ -61,6 +75,7 @@ class FairScheduler(_Base):
 
     def schedule(self, *args: Any, **kwargs: Any) -> SchedulerOutput:
         if not self._shares.groups:
+            self._group_budget.reset()
             return super().schedule(*args, **kwargs)
         was_running = set(self.running)
         if self._shares.is_contended(len(self.requests)):
@@ -68,7 +83,37 @@ class FairScheduler(_Base):
         else:
             step = super().schedule(*args, **kwargs)
         self._shares.on_admitted(request.request_id for request in self.running if request not in was_running)
+        if tokens := min(self._group_budget.on_scheduled(), step.total_num_scheduled_tokens):
+            self._group_steps.append(_GroupStep(step, time.monotonic(), tokens))
         return step
+
+    def update_from_output(self, step: SchedulerOutput, *args: Any, **kwargs: Any) -> Any:
+        now = time.monotonic()
+        if any(timed.step is step for timed in self._group_steps):
+            while (timed := self._group_steps.popleft()).step is not step:
+                pass  # it was aborted
+            self._group_budget.on_step(now - max(timed.scheduled_at, self._previous_output_at), timed.tokens)
+        self._previous_output_at = now
+        return super().update_from_output(step, *args, **kwargs)
+
+    def _get_limited_group(self, request: Request, computed: int) -> str | None:
+        """Return the group whose budget the request's next chunk uses. A sequence with output is never held back."""
+        if request.num_tokens - computed <= 1 or not self.scheduler_config.enable_chunked_prefill:
+            return None
+        group = self._shares.groups.get(request.request_id)
+        return None if group is None or has_output(request) else group
+
+    def _handle_blocked_waiting_request(self, request: Request) -> bool:
+        """Skip a sequence whose group has no tokens left. At a chunk of no tokens, vLLM would admit nobody else."""
+        if self._plan is not None:
+            is_surplus = request.request_id in self._plan.surplus
+            if is_surplus and self._reserves_room and not request.num_computed_tokens:
+                return False  # it would only be preempted again
+            group = self._get_limited_group(request, request.num_computed_tokens)
+            if group is not None and not self._group_budget.count_left(group):
+                self._reserves_room |= not is_surplus
+                return False
+        return bool(super()._handle_blocked_waiting_request(request))
 
     def _schedule_planned(self, *args: Any, **kwargs: Any) -> SchedulerOutput:
         waiting: Iterable[Request] = self.waiting
@@ -82,7 +127,7 @@ class FairScheduler(_Base):
         queue.extend(plan.queue)
         # Without surplus, `running` is not sorted, so vLLM's policy must choose whom to preempt.
         policy = self.policy if plan.surplus.isdisjoint(r.request_id for r in self.running) else SchedulingPolicy.FCFS
-        with override_attrs(self, waiting=queue, policy=policy):
+        with override_attrs(self, waiting=queue, policy=policy, _plan=plan, _reserves_room=False):
             step = super().schedule(*args, **kwargs)
         offered = set(plan.queue)
         if admitted := offered.difference(queue):

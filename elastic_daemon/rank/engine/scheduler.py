@@ -212,13 +212,18 @@ class ElasticScheduler(FairScheduler):
         New prompts share the budget, because they would lengthen the same steps. A smaller token budget for the whole
         step would not do: a long prompt would use it up, and short or loaded requests would wait until it is done.
         """
-        if request.num_tokens - computed > SHORT_PREFILL_TOKENS:
-            whole_images = request.has_encoder_inputs and self.scheduler_config.disable_chunked_mm_input
-            if self._is_limited and not whole_images:
-                left = self._prefill_budget.tokens - sum(self._prefill_chunks.values())
-                state_interval = self.block_size if self.kv_cache_config.has_mamba_layers else 1
-                alignment = math.lcm(state_interval, VLLM.get_prefill_chunk_alignment(self))
-                num_tokens = fit_chunk(computed, num_tokens, left, alignment)
+        is_long = request.num_tokens - computed > SHORT_PREFILL_TOKENS
+        group = self._get_limited_group(request, computed)
+        left = num_tokens if group is None else self._group_budget.count_left(group)
+        if is_long and self._is_limited:
+            left = min(left, self._prefill_budget.tokens - sum(self._prefill_chunks.values()))
+        if left < num_tokens and not (request.has_encoder_inputs and self.scheduler_config.disable_chunked_mm_input):
+            state_interval = self.block_size if self.kv_cache_config.has_mamba_layers else 1
+            alignment = math.lcm(state_interval, VLLM.get_prefill_chunk_alignment(self))
+            num_tokens = fit_chunk(computed, num_tokens, left, alignment)
+        if group is not None:
+            self._group_budget.charge(group, num_tokens)
+        if is_long:
             self._prefill_chunks[request.request_id] = num_tokens
         return num_tokens
 

@@ -1,4 +1,4 @@
-"""While a migrated request is recomputed, long prompts share a budget per step, with vLLM's real schedulers."""
+"""The prefill budgets, during a recomputation and for groups, with vLLM's real schedulers."""
 
 from types import SimpleNamespace
 
@@ -11,9 +11,11 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
 from elastic_daemon.patches.overrides import override_attrs
+from elastic_daemon.rank.engine import fair_scheduler
 from elastic_daemon.rank.engine import scheduler as scheduler_module
-from elastic_daemon.rank.engine.prefill_budget import MIN_TARGET_S, SHORT_PREFILL_TOKENS, Activity
+from elastic_daemon.rank.engine.prefill_budget import GROUP_TARGET_S, MIN_TARGET_S, SHORT_PREFILL_TOKENS, Activity
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from elastic_daemon.vllm_compat.requests.request_group import set_group
 from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, restore_output_tokens
 from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.engine_ids import retry_attempt_id
@@ -38,16 +40,18 @@ def config():
 
 
 class Rank:
-    """A scheduler on a device that takes `TOKEN_S` per token."""
+    """A scheduler on a device that takes `token_s` per token."""
 
-    def __init__(self, config, monkeypatch, kind=ElasticScheduler, groups=None):
-        self.now, self.prefills = 0.0, {}
-        monkeypatch.setattr(scheduler_module, "time", SimpleNamespace(monotonic=lambda: self.now))
+    def __init__(self, config, monkeypatch, kind=ElasticScheduler, groups=None, token_s=TOKEN_S):
+        self.now, self.prefills, self.token_s = 0.0, {}, token_s
+        for module in (scheduler_module, fair_scheduler):
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
         kv_cache = cache(BLOCKS, *(groups or [attention(BLOCK)]))
         self.scheduler = kind(config, kv_cache, StructuredOutputManager(config), BLOCK)
 
-    def add(self, name, tokens, output=(), token=None):
+    def add(self, name, tokens, output=(), token=None, group=None):
         params = make_resume_params(SamplingParams(max_tokens=40, ignore_eos=True), output)
+        set_group(params, group)
         prompt = [token or 5 + len(self.scheduler.requests)] * tokens
         request = Request(name, prompt, params, None, block_hasher=get_request_block_hasher(BLOCK, sha256))
         restore_output_tokens(request)
@@ -55,7 +59,7 @@ class Rank:
 
     def step(self):
         step = self.scheduler.schedule()
-        self.now += TOKEN_S * step.total_num_scheduled_tokens
+        self.now += self.token_s * step.total_num_scheduled_tokens
         output, requests = sampled(step, []), self.scheduler.requests
         output.sampled_token_ids = [[] if requests[name].is_prefill_chunk else [1] for name in output.req_ids]
         for batch in self.scheduler.update_from_output(step, output).values():
@@ -140,3 +144,65 @@ def test_small_budget_still_allows_one_chunk_of_the_size_that_the_kernels_need(c
     rank.scheduler.group_activity = Activity(streaming=True)
     rank.add(MOVED, LONG, output=[1])
     assert rank.step() == {MOVED: 512}
+
+
+def add_group(rank, group, sequences, tokens):
+    for index in range(sequences):
+        rank.add(f"{group}{index}", tokens, token=ord(group[0]) - 64 + index, group=group)
+
+
+def count_prompt_tokens(step, group):
+    return sum(tokens for name, tokens in step.items() if name.startswith(group) and tokens > 1)
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+@pytest.mark.parametrize(("sequences", "tokens"), [(3, LONG), (50, 90)])
+def test_prompts_of_one_request_fill_steps_only_to_the_target_time(sequences, tokens, kind, config, monkeypatch):
+    rank = Rank(config, monkeypatch, kind)
+    add_group(rank, "list", sequences, tokens)
+    steps = [count_prompt_tokens(rank.step(), "list") for _ in range(8)]
+    assert steps[0] == SHORT_PREFILL_TOKENS
+    assert all(0.85 < count * TOKEN_S / GROUP_TARGET_S <= 1 for count in steps[1:])
+
+
+def test_group_gets_whole_steps_on_a_fast_device_and_the_next_group_starts_small(config, monkeypatch):
+    rank = Rank(config, monkeypatch, token_s=TOKEN_S / 100)
+    add_group(rank, "first", 2, LONG)
+    assert [sum(rank.step().values()) for _ in range(4)] == [256, 512, STEP_TOKENS, STEP_TOKENS]
+    while rank.step():
+        pass
+    add_group(rank, "second", 2, LONG)
+    assert sum(rank.step().values()) == SHORT_PREFILL_TOKENS
+
+
+def test_each_group_keeps_its_share_of_slow_steps(config, monkeypatch):
+    rank = Rank(config, monkeypatch, token_s=100 * TOKEN_S)
+    add_group(rank, "a", 2, LONG)
+    add_group(rank, "d", 2, LONG)
+    assert [rank.step() for _ in range(3)] == [{"a0": SHORT_PREFILL_TOKENS, "d0": SHORT_PREFILL_TOKENS}] * 3
+
+
+def test_new_requests_pass_a_group_that_has_used_its_tokens(config, monkeypatch):
+    rank = Rank(config, monkeypatch)
+    add_group(rank, "list", 3, LONG)
+    for name in "abcdef":
+        rank.add(name, 10)
+        step = rank.step()
+        assert step[name] == 10 and count_prompt_tokens(step, "list")
+
+
+def test_streams_of_a_group_do_not_wait_for_its_prompts(config, monkeypatch):
+    rank = Rank(config, monkeypatch)
+    add_group(rank, "list", 1, LONG)
+    rank.add(MOVED, 100, output=[1], group="list")
+    assert rank.step() == {MOVED: 101, "list0": SHORT_PREFILL_TOKENS}
+
+
+def test_group_budget_adapts_after_an_aborted_step(config, monkeypatch):
+    rank = Rank(config, monkeypatch, ElasticAsyncScheduler)
+    add_group(rank, "list", 2, LONG)
+    rank.scheduler.schedule()
+    rank.scheduler.roll_back_steps()
+    rank.now += 10
+    steps = [count_prompt_tokens(rank.step(), "list") for _ in range(3)]
+    assert steps[-1] == pytest.approx(GROUP_TARGET_S / TOKEN_S, abs=2)
