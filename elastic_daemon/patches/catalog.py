@@ -493,9 +493,9 @@ _PATCHES = (
           "An error in a /v1/messages stream reaches the client as a parse failure.",
           test="chaos/ranks/test_hold_timeout.py", until="0.32"),
 
-    Patch("http.parse_body_once", "fastapi.routing:APIRoute().app",
-          "The middleware has already parsed the JSON body, and vLLM's routes would parse it again.",
-          test="unit/frontend/test_parsed_body.py", remove_when="the route class of vLLM's routers can be chosen"),
+    Patch("http.direct_routes", "fastapi.routing:APIRoute().app",
+          "vLLM's routes would parse the JSON body again, and resolve their parameters for every request.",
+          test="contract/frontend/test_direct_routes.py", remove_when="the route class of vLLM's routers can be chosen"),
     Patch("http.no_source_lookup", "fastapi.dependencies.models:Dependant().call",
           "FastAPI reads a route's source file at its first call, so hung storage would block the event loop.",
           test="contract/frontend/test_openai_app.py", remove_when="FastAPI reads the source only to report an error"),

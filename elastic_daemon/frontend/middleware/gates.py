@@ -12,8 +12,9 @@ from elastic_daemon.api.error_responses import RejectedError, unavailable
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, GateOptions
 from elastic_daemon.frontend.middleware.cost_gate import CostGate
+from elastic_daemon.frontend.middleware.direct_routes import call_endpoints_directly
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
-from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parsed_body
+from elastic_daemon.frontend.middleware.json_body import JsonLimits
 from elastic_daemon.frontend.middleware.trust_gate import TrustGate
 from elastic_daemon.frontend.openai_app import fail_requests
 from elastic_daemon.frontend.requests.admission import DISPLACED_REASON, AdmissionLimits
@@ -47,7 +48,7 @@ class Gates:
             keep_alive_s=args.sse_keep_alive_interval if 0 < args.sse_keep_alive_interval < math.inf else None,
         )
         openai_app.state.args = Namespace(**vars(args) | {"sse_keep_alive_interval": 0})  # the gate sends them
-        reuse_parsed_body(openai_app, partial(validate_in_sandbox, sandboxes))
+        call_endpoints_directly(openai_app.routes, partial(validate_in_sandbox, sandboxes))
         self._admission_gate = AdmissionGate(
             TrustGate(CostGate(openai_app), lambda: client.membership.cache_generation),
             self._queue,

@@ -5,20 +5,13 @@ from __future__ import annotations
 import codecs
 import json
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
-from fastapi import FastAPI
-from fastapi.routing import APIRoute, request_response
-from pydantic import BaseModel
-from starlette.requests import Request
-from starlette.responses import Response
-
-from elastic_daemon import patches
 
 PARSED_BODY_KEY = "elastic.json"
 """The ASGI scope key of the parsed body."""
@@ -182,33 +175,3 @@ def parse_json(body: bytes) -> Any:
 
 def replace_surrogates(text: str) -> str:
     return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-
-
-def reuse_parsed_body(app: FastAPI, validate_large: Callable[[APIRoute, Request], Awaitable[Any]]) -> None:
-    """Make the routes of `app` use the body in `PARSED_BODY_KEY`, or for a large one the result of `validate_large`."""
-
-    def wrap_handler(route: APIRoute) -> Callable[[Request], Awaitable[Response]]:
-        handler = route.get_route_handler()
-
-        async def handle(request: Request) -> Response:
-            if PARSED_BODY_KEY in request.scope and IS_LARGE_BODY.get():
-                del request.scope[PARSED_BODY_KEY]
-                return await handle_large(request)
-            if PARSED_BODY_KEY in request.scope:
-                request._json = request.scope.pop(PARSED_BODY_KEY)
-            return await handler(request)
-
-        async def handle_large(request: Request) -> Response:
-            """Free the bytes and the unknown fields, which would otherwise be kept until a stream ends."""
-            content = request._json = await validate_large(route, request)
-            request._body = b"{}"  # FastAPI skips an empty body
-            response = await handler(request)
-            if isinstance(content, BaseModel) and content.model_extra:
-                content.model_extra.clear()
-            return response
-
-        return handle
-
-    for route in app.routes:
-        if isinstance(route, APIRoute) and route.body_field is not None:
-            patches.apply("http.parse_body_once", route, app=request_response(wrap_handler(route)))

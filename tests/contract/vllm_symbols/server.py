@@ -31,6 +31,7 @@ SERVER = (
     ReliedOn(f"{_SERVE}.generate.api_router.register_generate_api_routers", "served routes", ("app",)),
     ReliedOn(f"{_SERVE}.openai.models.api_router.attach_router", "served routes", ("app",)),
     ReliedOn(f"{_SERVE}.serve.tokenize.api_router.attach_router", "served routes", ("app",)),
+    ReliedOn(f"{_SERVE}.serve.utils.api_utils.validate_json_request", "the routes' only dependency", ("raw_request",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.basic.router", "the route /load"),
     ReliedOn("vllm.v1.engine.core_client.MPClient.get_kv_event_sources", "overridden: labels by rank", ("self",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.offline_docs.attach_router", "the page /docs without internet", ("app",)),
