@@ -51,10 +51,14 @@ class AuthRules:
 
     def has_key(self, authorization: str | None) -> bool:
         """Return whether the header carries an API key or the admin key."""
-        return _matches_any_key(authorization, self.keys) | self.has_admin_key(authorization)
+        return _matches_any_digest(authorization, self._all_digests)
 
     def has_admin_key(self, authorization: str | None) -> bool:
-        return self.admin_key is not None and _matches_any_key(authorization, (self.admin_key,))
+        return self.admin_key is not None and _matches_any_digest(authorization, (_digest(self.admin_key),))
+
+    @functools.cached_property
+    def _all_digests(self) -> tuple[bytes, ...]:
+        return tuple(_digest(key) for key in (*self.keys, self.admin_key) if key is not None)
 
     def check(self, method: str, path: str, headers: Headers) -> AuthFailure | None:
         """Return why a request's headers are rejected, or None. For admin routes, `check_caller` must pass too."""
@@ -141,13 +145,13 @@ def get_authorization(headers: Headers) -> str | None:
     return f"Bearer {key}" if authorization is None and key is not None else authorization
 
 
-def _matches_any_key(authorization: str | None, keys: Sequence[str]) -> bool:
+def _matches_any_digest(authorization: str | None, key_digests: Sequence[bytes]) -> bool:
     if not authorization:
         return False
     scheme, _, token = authorization.partition(" ")
     # Compare fixed-length digests, and all of them, so that timing reveals neither a key's length nor its position.
     digest = _digest(token)
-    matches = [hmac.compare_digest(digest, _digest(key)) for key in keys]
+    matches = [hmac.compare_digest(digest, key_digest) for key_digest in key_digests]
     return scheme.lower() == "bearer" and any(matches)
 
 

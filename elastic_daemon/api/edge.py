@@ -78,7 +78,7 @@ class ErrorFormatMiddleware:
         self._app, self._root_path = app, root_path
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http":
+        if scope["type"] == "http" and not is_control_path(scope["path"]):
             policy = get_route_policy(scope["method"], scope["path"], self._root_path)
             send = _AnthropicErrorSender(send) if policy.error_format is ErrorFormat.ANTHROPIC else send
         await self._app(scope, receive, send)

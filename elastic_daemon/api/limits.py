@@ -4,7 +4,8 @@ import asyncio
 import contextlib
 import os
 import resource
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Collection, Iterable
+from itertools import chain
 from typing import cast
 
 from starlette.responses import JSONResponse
@@ -29,6 +30,9 @@ BODY_DRAIN_TIMEOUT_S = 10.0
 """How long an early response waits for the rest of an unread body."""
 RESERVED_FDS = 32
 """File descriptors kept free of connections, because handling a request needs some too."""
+
+_BODY_ARRIVED = "elastic.body_arrived"
+"""This key in an ASGI scope means that the request's body has no chunks, and that the server has received all of it."""
 
 FD_SHORTAGE_LOG = RateLimitedLog()
 
@@ -116,6 +120,8 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
     def on_message_complete(self) -> None:
         super().on_message_complete()
         self._in_request = False
+        if b"transfer-encoding" not in dict(self.headers):
+            cast(Scope, self.scope)[_BODY_ARRIVED] = True
         # Data after this message in the same read is not counted, but a single read is bounded.
         self._header_bytes, self._in_headers, self._message_completed = 0, True, True
 
@@ -152,10 +158,14 @@ class SizeLimitMiddleware:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return await self._app(scope, receive, send)
+        has_large_headers = _headers_too_large(scope)
+        has_large_body = get_content_length(scope["headers"]) > self.max_body_bytes
+        if _BODY_ARRIVED in scope and not has_large_headers and not has_large_body:
+            return await self._app(scope, receive, send)  # it can neither grow nor stall, so it needs no timer
         request = _LimitedRequest(self.max_body_bytes, _expects_continue(scope), receive, send)
-        if _headers_too_large(scope):
+        if has_large_headers:
             return await error_response(431, "BadRequestError", HEADERS_TOO_LARGE)(scope, receive, request.send)
-        if _content_length(scope) > self.max_body_bytes:
+        if has_large_body:
             return await request.too_large_response(scope, receive, request.send)
         await request.run(self._app, scope)
 
@@ -163,14 +173,16 @@ class SizeLimitMiddleware:
 def _headers_too_large(scope: Scope) -> bool:
     headers: list[tuple[bytes, bytes]] = scope["headers"]
     size = len(scope.get("raw_path") or b"") + len(scope.get("query_string") or b"")
-    size += sum(len(name) + len(value) for name, value in headers)
+    size += sum(map(len, chain.from_iterable(headers)))
     return len(headers) > MAX_HEADERS or size > MAX_HEADER_BYTES
 
 
-def _content_length(scope: Scope) -> int:
-    for name, value in scope["headers"]:
+def get_content_length(headers: Iterable[tuple[bytes, bytes]]) -> int:
+    """Return 0 if the header is missing or invalid."""
+    for name, value in headers:
         if name == b"content-length":
-            return int(value) if value.isdigit() and len(value) < 20 else 0
+            digits = value.lstrip(b"0")
+            return int(digits) if digits.isdigit() and len(digits) < 20 else 0
     return 0
 
 

@@ -66,6 +66,8 @@ def get_route_policy(method: str, path: str, root_path: str | None = None) -> Ro
     """
     if root_path and path.startswith(f"{root_path}/"):
         path = path.removeprefix(root_path)
+    if (exact := ROUTE_POLICIES.get(path)) is not None and exact.method == method:
+        return exact
     unknown = RoutePolicy(method, is_known=False)
     for pattern, policy in _PATTERNS:
         if pattern.match(path):

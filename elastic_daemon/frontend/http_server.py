@@ -47,7 +47,7 @@ from elastic_daemon.frontend.load_metrics import (
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus
 from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
-from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, create_error_series, get_request_recorder
+from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics
 from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
@@ -217,8 +217,7 @@ class ApiServer:
         app: ASGIApp = self._drain_gate
         if not deployment.args.disable_log_stats:
             app = OrcaLoadHeader(app, lambda: self._client.load)
-        create_error_series(openai_app.routes)
-        app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "", get_request_recorder())
+        app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "")
         app = self._add_tracing(app, openai_app)
         app = KeyIsolation(app, lambda: bool(self._auth.rules.keys))
         self._proxy = ControlProxy(app, self._fork_request.http_socket, self._render_metrics, self._serving_status)

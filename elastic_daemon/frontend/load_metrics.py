@@ -41,9 +41,7 @@ class OrcaLoadHeader:
         self._app, self._get_load = app, get_load
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        load_format = next(
-            (value.upper() for name, value in scope.get("headers", ()) if name == ORCA_FORMAT_HEADER), b""
-        )
+        load_format = dict(reversed(scope.get("headers", ()))).get(ORCA_FORMAT_HEADER, b"").upper()
         if load_format not in (b"TEXT", b"JSON"):
             return await self._app(scope, receive, send)
 

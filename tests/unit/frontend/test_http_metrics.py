@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import re
 
 import pytest
 from prometheus_client import CollectorRegistry
-from prometheus_fastapi_instrumentator.metrics import default
+from prometheus_fastapi_instrumentator.metrics import Info, default
+from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
@@ -19,9 +21,9 @@ def recorded_labels(app, path="/v1/completions"):
     registry = CollectorRegistry()
     scope = {"type": "http", "method": "POST", "path": path, "headers": [(b"content-length", b"7")]}
     with contextlib.suppress(ZeroDivisionError):
-        asyncio.run(HttpMetrics(app, ROUTES, "/root", default(registry=registry))(scope, None, noop))
+        asyncio.run(HttpMetrics(app, ROUTES, "/root", registry)(scope, None, noop))
     samples = [sample for family in registry.collect() for sample in family.samples]
-    return [(s.labels["handler"], s.labels["status"]) for s in samples if s.name == "http_requests_total"]
+    return [(s.labels["handler"], s.labels["status"]) for s in samples if s.name == "http_requests_total" and s.value]
 
 
 async def noop(*_):
@@ -49,6 +51,21 @@ def test_request_is_labeled_with_its_route(path, handlers):
 @pytest.mark.parametrize("app", [Response(status_code=503), fail])
 def test_rejection_and_exception_count_as_5xx(app):
     assert recorded_labels(app) == [("/v1/completions", "5xx")]
+
+
+async def test_same_series_and_sizes_as_the_library():
+    ours, theirs, response = CollectorRegistry(), CollectorRegistry(), Response("four")
+    scope = {"type": "http", "method": "GET", "path": "/v1/completions", "headers": [(b"content-length", b"7")]}
+    app, record = HttpMetrics(response, [Route(scope["path"], noop)], "", ours), default(registry=theirs)
+    for _ in range(2):
+        await app(scope, None, noop)
+        record(Info(Request(scope), response, "GET", scope["path"], "2xx", 0.0))
+
+    def read(registry):
+        samples = [sample for family in registry.collect() for sample in family.samples]
+        return [(s.name, s.labels, None if re.search("created|seconds_[bs]", s.name) else s.value) for s in samples]
+
+    assert read(ours) == read(theirs)
 
 
 def test_disconnect_is_not_recorded():
