@@ -2,7 +2,7 @@
 
 The library builds and escapes every sample on every scrape, which blocks the front end's event loop for 20 ms with
 vLLM's 2,000 samples. This module caches the sample names and takes a tenth of that time. It reads private attributes
-of counters, gauges and histograms, so its tests compare it with the library.
+of the four basic types of metrics, so its tests compare it with the library.
 
 Values stay in binary form until the end, so that those of several API servers can be sent and summed without text. With
 72 ranks each has 24,000 samples, and parsing them would delay all tokens by half a second per scrape.
@@ -12,20 +12,33 @@ from __future__ import annotations
 
 import re
 import sys
+from array import array
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, chain
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
+from prometheus_client import (
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    Histogram,
+    Summary,
+    disable_created_metrics,
+    generate_latest,
+)
 from prometheus_client.metrics_core import Metric
 from prometheus_client.utils import floatToGoString
 
 _EXPONENT_THRESHOLD = 1e6
 """The text format follows Go, which writes larger numbers with an exponent."""
+
+_read_cell = attrgetter("_value")
+"""Reads one value of a metric. Its `get` would take a lock, which a single read does not need."""
 
 
 @dataclass(frozen=True)
@@ -61,10 +74,18 @@ def parse_families(text: str) -> Iterator[MetricFamily]:
 
 
 def format_families(families: Iterable[MetricFamily]) -> str:
-    lines = []
-    for family in families:
-        lines += [family.header, *[f"{name} {_format_value(value)}\n" for name, value in family.samples()]]
-    return "".join(lines)
+    return "".join([family.header + _format_samples(family) for family in families])
+
+
+def _format_samples(family: MetricFamily) -> str:
+    if not family.names:
+        return ""
+    template = family.names.replace("%", "%%").replace("\n", " %s\n") + " %s\n"
+    values = [
+        value if -_EXPONENT_THRESHOLD < value < _EXPONENT_THRESHOLD else floatToGoString(value)  # type: ignore[no-untyped-call]
+        for value in array("d", family.values)
+    ]
+    return template % tuple(values)
 
 
 def select_samples(text: str, names: Container[str]) -> str:
@@ -120,12 +141,6 @@ class SampleNameCache:
         return tuple(replace(family, names=self._last[family.header]) for family in families)
 
 
-def _format_value(value: float) -> str:
-    if -_EXPONENT_THRESHOLD < value < _EXPONENT_THRESHOLD:
-        return repr(value)
-    return str(floatToGoString(value))  # type: ignore[no-untyped-call]
-
-
 class RegistryRenderer:
     """Renders one registry repeatedly, caching its sample names."""
 
@@ -143,7 +158,7 @@ class RegistryRenderer:
         return [family for collector in collectors for family in self._collect_families(collector)]
 
     def _collect_families(self, collector: Any) -> Iterable[MetricFamily]:
-        if type(collector) in (Counter, Gauge, Histogram):
+        if type(collector) in (Counter, Gauge, Histogram, Summary):
             if collector not in self._readers:
                 self._readers[collector] = _MetricReader(collector)
             if (family := self._readers[collector].collect()) is not None:
@@ -152,18 +167,19 @@ class RegistryRenderer:
 
 
 class _MetricReader:
-    """Reads the values of a counter, gauge or histogram, and rebuilds its sample names only when its labels change."""
+    """Reads the values of one metric, and rebuilds its sample names only when its labels change."""
 
     def __init__(self, metric: Any) -> None:
         self._metric = metric
         self._header = _format_header(metric._get_metric())
         self._labels: list[tuple[str, ...]] = []
         self._names, self._sample_count = "", 0
+        self._needs_quoting = not metric._name.replace(":", "_").isidentifier()
 
     def collect(self) -> MetricFamily | None:
         """Return None if the fast path does not apply, for example because the metric has `_created` samples."""
         metric = self._metric
-        if not metric._name.replace(":", "_").isidentifier():  # the name needs quoting
+        if self._needs_quoting:
             return None
         if metric._labelnames:
             with metric._lock:
@@ -173,10 +189,10 @@ class _MetricReader:
         if self._labels != list(children):
             names = [name for labels, child in children.items() for name in self._sample_names(labels, child)]
             self._labels, self._names, self._sample_count = list(children), "\n".join(names), len(names)
-        values = list(chain.from_iterable(map(_sample_values, children.values())))
+        values = array("d", chain.from_iterable(map(_sample_values, children.values())))
         if len(values) != self._sample_count:
             return None
-        return MetricFamily.from_values(self._header, self._names, values)
+        return MetricFamily(self._header, self._names, values.tobytes())
 
     def _sample_names(self, label_values: tuple[str, ...], child: Any) -> list[str]:
         name, labels = self._metric._name, dict(zip(self._metric._labelnames, label_values, strict=True))
@@ -187,11 +203,13 @@ def _sample_values(child: Any) -> list[float]:
     """Return the values in the order of `_child_samples`."""
     if "_child_samples" in vars(child):  # a gauge with `set_function`
         return [sample.value for sample in child._child_samples()]
+    if isinstance(child, Summary):
+        return [_read_cell(child._count), _read_cell(child._sum)]
     if not isinstance(child, Histogram):
-        return [child._value.get()]
-    values = list(accumulate([bucket.get() for bucket in child._buckets]))
+        return [_read_cell(child._value)]
+    values = list(accumulate(map(_read_cell, child._buckets)))
     values.append(values[-1])
-    return [*values, child._sum.get()] if child._upper_bounds[0] >= 0 else values
+    return [*values, _read_cell(child._sum)] if child._upper_bounds[0] >= 0 else values
 
 
 def _format_header(family: Metric) -> str:
@@ -218,7 +236,7 @@ def dump_values(metrics: Iterable[Any]) -> MetricValues:
         return tuple(metric._metrics.items()) if metric._labelnames else [((), metric)]
 
     return {
-        metric._name: [(list(labels), [cell.get() for cell in _cells(child)]) for labels, child in series(metric)]
+        metric._name: [(list(labels), list(map(_read_cell, _cells(child)))) for labels, child in series(metric)]
         for metric in metrics
     }
 

@@ -4,11 +4,12 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-import httpx
+import aiohttp
 import structlog
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
@@ -19,6 +20,7 @@ from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S, PROBE_PATHS, SAFE_METHO
 from elastic_daemon.api.routes.request_bodies import MAX_BODY_BYTES
 from elastic_daemon.controller.health_report import HEALTHY_STATUSES
 from elastic_daemon.controller.membership import Status
+from elastic_daemon.frontend.middleware.supervisor_client import ControlRequest, ControlResponse, SupervisorClient
 from elastic_daemon.telemetry.exposition import select_samples
 from elastic_daemon.telemetry.metrics import METRICS_CONTENT_TYPE
 from elastic_daemon.wire.frontend_messages import Membership
@@ -36,6 +38,7 @@ HOP_BY_HOP_HEADERS = frozenset(
 DROPPED_REQUEST_HEADERS = HOP_BY_HOP_HEADERS | {b"content-length", b"expect"}  # the body has already been read
 DROPPED_RESPONSE_HEADERS = HOP_BY_HOP_HEADERS | {b"date", b"server"}  # the front end's server adds its own
 KEEPALIVE_EXPIRY_S = 5.0
+PERSISTENT_EXPIRY_S = 1e8
 HEALTH_REFRESH_S = 5.0
 
 FAILOVER_TIMEOUT_S = 10.0
@@ -49,13 +52,12 @@ PROBE_MAX_POLLS, POLL_INTERVAL_S = 7, 0.1
 stall of this process does not count against the supervisor."""
 
 MAX_CONCURRENT_PROBES = 8
-"""The limit per path. httpx scans all pairs of its connections for each request, so hundreds of them would stall all
-clients for seconds."""
+"""The limit per path. Probes need no key, so a burst of them must not use up the supervisor's file descriptors."""
 
 SCRAPE_MAX_POLLS = 50
 """The wait of `/metrics`, counted from the start of the silence. A scrape without an alert's series resets it."""
 
-SCRAPE_TIMEOUT_HEADER = "x-prometheus-scrape-timeout-seconds"
+SCRAPE_TIMEOUT_HEADER = b"x-prometheus-scrape-timeout-seconds"
 """Only scrapes with this header wait that long. Gateways omit it, and treat a server with late gauges as full."""
 
 
@@ -106,11 +108,11 @@ class ControlProxy:
         self._app = app
         self._render_metrics, self._get_status = render_metrics, get_status
         self._cached_health = b"{}"
-        self._late_probes: set[asyncio.Future[httpx.Response]] = set()
+        self._late_probes: set[asyncio.Future[ControlResponse]] = set()
         self._probe_semaphores = {path: asyncio.Semaphore(MAX_CONCURRENT_PROBES) for path in PROBE_PATHS}
         self._unresponsive_since: float | None = None
-        self._client = _make_client(socket_path, httpx.Limits(keepalive_expiry=KEEPALIVE_EXPIRY_S))
-        self._persistent_client = _make_client(socket_path, httpx.Limits(max_connections=1, keepalive_expiry=None))
+        self._client = SupervisorClient(socket_path, KEEPALIVE_EXPIRY_S)
+        self._persistent_client = SupervisorClient(socket_path, PERSISTENT_EXPIRY_S, max_connections=1)
         self._disconnected, self._connected = asyncio.Event(), asyncio.Event()
         self._connected.set()
 
@@ -131,14 +133,15 @@ class ControlProxy:
 
         A deleted socket file or a descriptor shortage can cause that, and neither means that the supervisor is down.
         """
-        with contextlib.suppress(httpx.TransportError):
-            await self._persistent_client.get("/livez")
+        with contextlib.suppress(aiohttp.ClientError):
+            await self._persistent_client.send(ControlRequest("GET", "/livez"))
 
     async def refresh_health_loop(self) -> None:
         """Keep the cached `/health` body fresh, until cancelled."""
+        request = ControlRequest("GET", "/health")
         while True:
-            with contextlib.suppress(httpx.TransportError):
-                self._record_response(await self._persistent_client.get("/health"))
+            with contextlib.suppress(aiohttp.ClientError):
+                self._record_response(request, await self._persistent_client.send(request))
             await asyncio.sleep(HEALTH_REFRESH_S)
 
     async def aclose(self) -> None:
@@ -151,38 +154,36 @@ class ControlProxy:
         if scope["type"] != "http" or not is_control_path(scope["path"]):
             return await self._app(scope, receive, send)
         try:
-            request = _build_request(scope, await _read_body(scope, receive))
+            body = await _read_body(scope, receive)
         except ClientDisconnect:
             return
+        headers = filter_headers(DROPPED_REQUEST_HEADERS, scope["headers"])
+        request = ControlRequest(scope["method"], scope["path"], scope["query_string"], headers, body)
         is_probe = scope["path"] in PROBE_PATHS and scope["method"] in SAFE_METHODS
         try:
             async with self._probe_semaphores[scope["path"]] if is_probe else contextlib.nullcontext():
                 response = await (self._forward_probe(request) if is_probe else self._forward(request))
-        except httpx.TransportError as error:
+        except aiohttp.ClientError as error:
             return await unavailable(f"{UNRESPONSIVE_REASON}: {error}")(scope, receive, send)
         if response is None:
             return await (await self._fallback_response(scope["path"]))(scope, receive, send)
-        try:
-            if scope["path"] == "/metrics":
-                text = await self._render_metrics() + (await response.aread()).decode()
-                if names := Request(scope).query_params.getlist("name[]"):
-                    text = select_samples(text, frozenset(names))
-                await Response(text, response.status_code, media_type=METRICS_CONTENT_TYPE)(scope, receive, send)
-            else:
-                await _relay_response(response, receive, send)
-        finally:
-            await response.aclose()
+        if scope["path"] != "/metrics":
+            return await _relay_response(response, receive, send)
+        text = await self._render_metrics() + response.body.decode()
+        if request.query and (names := Request(scope).query_params.getlist("name[]")):
+            text = select_samples(text, frozenset(names))
+        await Response(text, response.status, media_type=METRICS_CONTENT_TYPE)(scope, receive, send)
 
-    async def _forward_probe(self, request: httpx.Request) -> httpx.Response | None:
+    async def _forward_probe(self, request: ControlRequest) -> ControlResponse | None:
         """Forward a probe. Return None if the supervisor is late with this one, or still with an earlier one."""
         started_at, polls = time.monotonic(), 0 if self._late_probes else PROBE_MAX_POLLS
-        if request.url.path == "/metrics" and SCRAPE_TIMEOUT_HEADER in request.headers:
+        if request.path == "/metrics" and SCRAPE_TIMEOUT_HEADER in dict(request.headers):
             silent_s = started_at - (self._unresponsive_since or started_at)
             polls = max(polls, SCRAPE_MAX_POLLS - round(silent_s / POLL_INTERVAL_S))
         if not polls:
             return None
         probe = asyncio.ensure_future(self._forward(request))
-        probe.add_done_callback(self._on_probe_done)
+        probe.add_done_callback(partial(self._on_probe_done, request))
         for _ in range(polls):
             await asyncio.wait((probe,), timeout=POLL_INTERVAL_S)
             if probe.done():
@@ -191,15 +192,15 @@ class ControlProxy:
         self._unresponsive_since = self._unresponsive_since or started_at
         return None
 
-    def _on_probe_done(self, probe: asyncio.Future[httpx.Response]) -> None:
+    def _on_probe_done(self, request: ControlRequest, probe: asyncio.Future[ControlResponse]) -> None:
         self._late_probes.discard(probe)
         if not probe.cancelled() and probe.exception() is None:
-            self._record_response(probe.result())
+            self._record_response(request, probe.result())
 
-    def _record_response(self, response: httpx.Response) -> None:
+    def _record_response(self, request: ControlRequest, response: ControlResponse) -> None:
         self._unresponsive_since = None
-        if response.request.url.path == "/health" and response.status_code in (200, 503) and response.content:
-            self._cached_health = response.content
+        if request.path == "/health" and response.status in (200, 503) and response.body:
+            self._cached_health = response.body
 
     async def _fallback_response(self, path: str) -> Response:
         if path == "/metrics":
@@ -208,42 +209,26 @@ class ControlProxy:
         body, healthy = build_fallback_probe(path, self._get_status(), self._cached_health, silent_s)
         return JSONResponse(body, 200 if healthy else 503)
 
-    async def _forward(self, request: httpx.Request) -> httpx.Response:
+    async def _forward(self, request: ControlRequest) -> ControlResponse:
+        """Only streams are not buffered: once the client has received a part, a retry is no longer possible."""
         while True:
             if not await _wait_for_event(self._connected, FAILOVER_TIMEOUT_S):
-                raise httpx.ConnectError("it has died, and no new supervisor has taken over")
+                raise aiohttp.ClientConnectionError("it has died, and no new supervisor has taken over")
             try:
-                return await _read_unless_streaming(await self._forward_once(request))
-            except httpx.TransportError as error:
+                return await self._forward_once(request)
+            except aiohttp.ClientError as error:
                 # An operation may have been received before the connection broke, so it is never sent twice.
-                retriable = isinstance(error, httpx.ConnectError) or request.method in ("GET", "HEAD")
+                retriable = isinstance(error, aiohttp.ClientConnectorError) or request.method in ("GET", "HEAD")
                 if not retriable or not await _wait_for_event(self._disconnected, EXIT_DETECTION_S):
                     raise
 
-    async def _forward_once(self, request: httpx.Request) -> httpx.Response:
+    async def _forward_once(self, request: ControlRequest) -> ControlResponse:
         try:
-            return await self._client.send(request, stream=True)
-        except httpx.ConnectError:
-            if request.url.path not in PROBE_PATHS:
+            return await self._client.send(request, may_stream=request.path not in PROBE_PATHS)
+        except aiohttp.ClientConnectorError:
+            if request.path not in PROBE_PATHS:
                 raise
-            return await self._persistent_client.send(request)  # read it fully: the next probe needs the connection
-
-
-def _build_request(scope: Scope, body: bytes) -> httpx.Request:
-    target = scope["path"].encode() + (b"?" + scope["query_string"] if scope["query_string"] else b"")
-    url = httpx.URL("http://supervisor").copy_with(raw_path=target)
-    headers = filter_headers(DROPPED_REQUEST_HEADERS, scope["headers"])
-    return httpx.Request(scope["method"], url, headers=headers, content=body)
-
-
-async def _read_unless_streaming(response: httpx.Response) -> httpx.Response:
-    """Buffer a non-streaming response: once the client has received a part, a retry is no longer possible."""
-    if "content-length" in response.headers:
-        try:
-            await response.aread()
-        finally:
-            await response.aclose()
-    return response
+            return await self._persistent_client.send(request)
 
 
 async def _wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
@@ -251,11 +236,6 @@ async def _wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(event.wait(), timeout_s)
     return event.is_set()
-
-
-def _make_client(socket_path: str, limits: httpx.Limits) -> httpx.AsyncClient:
-    transport = httpx.AsyncHTTPTransport(uds=socket_path, limits=limits, verify=False)  # the socket has no TLS
-    return httpx.AsyncClient(transport=transport, base_url="http://supervisor", timeout=None)
 
 
 def filter_headers(dropped: frozenset[bytes], headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
@@ -274,9 +254,9 @@ async def _read_body(scope: Scope, receive: Receive) -> bytes:
     return body
 
 
-async def _relay_response(response: httpx.Response, receive: Receive, send: Send) -> None:
-    """Stream the response to the client until it is complete or the client disconnects."""
-    if response.is_stream_consumed:
+async def _relay_response(response: ControlResponse, receive: Receive, send: Send) -> None:
+    """Send the response to the client until it is complete or the client disconnects."""
+    if response.stream is None:
         return await _send_response(response, send)
     sending = asyncio.ensure_future(_send_response(response, send))
     disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
@@ -287,27 +267,21 @@ async def _relay_response(response: httpx.Response, receive: Receive, send: Send
     finally:
         sending.cancel()
         disconnect.cancel()
+        response.stream.close()
         await asyncio.gather(sending, disconnect, return_exceptions=True)
 
 
-async def _send_response(response: httpx.Response, send: Send) -> None:
-    headers = filter_headers(DROPPED_RESPONSE_HEADERS, response.headers.raw)
-    await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
-    async for chunk in _iter_chunks(response):
-        await send({"type": "http.response.body", "body": chunk, "more_body": True})
-    await send({"type": "http.response.body", "body": b""})
-
-
-async def _iter_chunks(response: httpx.Response) -> AsyncIterator[bytes]:
-    """Yield the body. If the supervisor breaks off a stream, finish it normally."""
-    if response.is_stream_consumed:
-        yield response.content
-        return
-    try:
-        async for chunk in response.aiter_raw():
-            yield chunk
-    except httpx.TransportError as error:
-        log.warning("control_response_truncated", path=response.request.url.path, error=str(error))
+async def _send_response(response: ControlResponse, send: Send) -> None:
+    """If the supervisor breaks off a stream, finish it normally."""
+    headers = filter_headers(DROPPED_RESPONSE_HEADERS, response.headers)
+    await send({"type": "http.response.start", "status": response.status, "headers": headers})
+    if (stream := response.stream) is not None:
+        try:
+            async for chunk in stream.content.iter_any():
+                await send({"type": "http.response.body", "body": chunk, "more_body": True})
+        except aiohttp.ClientError as error:
+            log.warning("control_response_truncated", path=stream.url.path, error=str(error))
+    await send({"type": "http.response.body", "body": response.body})
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:

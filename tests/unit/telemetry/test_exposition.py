@@ -26,6 +26,7 @@ def registry() -> CollectorRegistry:
     registry = CollectorRegistry()
     counter = Counter("vllm:tokens", 'back\\slash and\nline and "quotes"', ["model_name", "engine"], registry=registry)
     counter.labels('a"b\\c\nd', "0").inc(3)
+    counter.labels("100%s %", "0").inc()
     counter.labels("plain", "1").inc(1e9)
     for number, value in enumerate((0.0, -1.5, math.nan, math.inf, -math.inf, 12345678.9)):
         Gauge(f"gauge_{number}", "", registry=registry).set(value)
