@@ -1,12 +1,14 @@
 """Compare the speed of every interface with stock vLLM's, with default settings.
 
-Both servers run at once, and take turns with the same requests. The report has the time and the CPU time per request,
-and their ratios with 95% intervals. Commands and control routes, which stock vLLM lacks, are timed too.
+Both servers run at once, and take turns with the same requests, on reused connections and with a new one for each. The
+report has the time and the CPU time per request, and their ratios with 95% intervals. Commands and control routes,
+which stock vLLM lacks, are timed too.
 """
 
 import argparse
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -22,7 +24,7 @@ from random import Random
 
 import aiohttp
 
-from bench.interfaces.report import GATEWAY, OURS, STOCK, InterfacesReport
+from bench.interfaces.report import GATEWAY, NEW, OURS, REUSED, STOCK, InterfacesReport
 from bench.interfaces.workloads import ADAPTER_NAME, SERVE_FLAGS, Workload, list_workloads
 from bench.lib.cli import add_count, add_device, add_seed, add_serve_args, log_progress, make_base_parser
 from bench.lib.gateway import GatewayProcess, write_key
@@ -33,6 +35,7 @@ from bench.lib.side_by_side import Cost, cpu_seconds
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import ProgressDisplay
 from elastic_daemon.errors import ElasticError
+from elastic_daemon.settings.environment import api_key_header
 
 CONTROL_PATHS = "/openapi.json", "/health", "/readyz", "/experts", "/events", "/recoveries"
 COMMANDS = ("--version",), ("status",), ("status", "--json"), ("events",)
@@ -47,6 +50,9 @@ def make_parser() -> argparse.ArgumentParser:
     add_count(parser, "--ranks", 1, "data parallel size")
     add_count(parser, "--rounds", 10, "rounds of each workload, after one for warm-up")
     parser.add_argument("--only", type=re.compile, default="", metavar="REGEX", help="select workloads by name")
+    both = REUSED, NEW
+    parser.add_argument("--connections", nargs="+", choices=both, default=both, help="default: both")
+    parser.add_argument("--api-key", action="store_true", help="make both servers require an API key")
     parser.add_argument("--lora", type=os.path.abspath, metavar="DIR", help="also send requests for this adapter")
     parser.add_argument("--images", action="store_true", help="also send images, which --model must accept")
     parser.add_argument("--gateway", action="store_true", help="also send each request through a gateway")
@@ -73,7 +79,9 @@ async def _wait_until_idle(pids: Sequence[int]) -> None:
             return
 
 
-async def run_round(server: RunningServer, pids: Sequence[int], workload: Workload, seed: str) -> Cost:
+async def run_round(
+    server: RunningServer, pids: Sequence[int], workload: Workload, connections: str, seed: str
+) -> Cost:
     """Return the cost of one request. Raise ElasticError if any fails."""
     rng, make_body = Random(seed), workload.make_body
     bodies = [
@@ -87,10 +95,9 @@ async def run_round(server: RunningServer, pids: Sequence[int], workload: Worklo
                 if (answer := await got.read()).startswith(b'data: {"error"') or got.status != 200:
                     raise ElasticError(f"{workload.name}: {server.url} returned {got.status}: {answer[:300]!r}")
 
-    connector = aiohttp.TCPConnector(force_close=not workload.reuses_connections)
-    async with aiohttp.ClientSession(
-        server.url, connector=connector, headers={"Content-Type": "application/json"}
-    ) as session:
+    connector = aiohttp.TCPConnector(force_close=connections == NEW)
+    headers = {"Content-Type": "application/json", **api_key_header()}
+    async with aiohttp.ClientSession(server.url, connector=connector, headers=headers) as session:
         cpu_s, started_at = _total_cpu_s(pids), time.monotonic()
         await asyncio.gather(*(send_remaining() for _ in range(workload.clients)))
         wall_s = time.monotonic() - started_at
@@ -112,23 +119,24 @@ async def compare(report: InterfacesReport, servers: Mapping[str, RunningServer]
     selected = [workload for workload in workloads if args.only.search(workload.name)]
     for number in range(args.rounds + 1):
         log_progress(f"round {number} of {args.rounds}")
-        for workload in selected:
+        for workload, connections in itertools.product(selected, args.connections):
             for side in reversed(list(servers)) if number % 2 else servers:  # so that drift favors no server
                 # The gateway's daemon must not find the prompts in its cache.
-                seed = f"{args.seed} {number} {workload.name} {side == GATEWAY}"
+                seed = f"{args.seed} {number} {workload.name} {connections} {side == GATEWAY}"
                 pids = descendants(servers[side].pid)
                 if side == STOCK:
-                    cost = await run_round(servers[side], pids, workload, seed)
+                    cost = await run_round(servers[side], pids, workload, connections, seed)
                 else:
                     with _paused(servers[STOCK]):
-                        cost = await run_round(servers[side], pids, workload, seed)
+                        cost = await run_round(servers[side], pids, workload, connections, seed)
                         await _wait_until_idle(pids)
                 if number:
-                    report.costs.setdefault(workload.name, {name: [] for name in servers})[side].append(cost)
+                    costs = report.costs.setdefault(connections, {})
+                    costs.setdefault(workload.name, {name: [] for name in servers})[side].append(cost)
 
 
 async def time_operations(report: InterfacesReport, url: str) -> None:
-    async with aiohttp.ClientSession(url, raise_for_status=True) as session:
+    async with aiohttp.ClientSession(url, headers=api_key_header(), raise_for_status=True) as session:
         for path in CONTROL_PATHS * REPETITIONS:
             started_at = time.monotonic()
             async with session.get(path) as response:
@@ -147,6 +155,8 @@ async def measure(report: InterfacesReport, args: argparse.Namespace) -> None:
     lora = () if args.lora is None else ("--enable-lora", "--lora-modules", f"{ADAPTER_NAME}={args.lora}")
     model = os.path.abspath(args.model) if os.path.isdir(args.model or "") else args.model
     config = ServerConfig(args.device, model, args.ranks, flags=(*SERVE_FLAGS, *lora, *args.serve_args))
+    if args.api_key:
+        os.environ["VLLM_API_KEY"] = secrets.token_hex()  # for both servers, and for the clients
     async with contextlib.AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="elastic-interfaces-")))
         key = write_key(directory / "gateway.key", secrets.token_hex())

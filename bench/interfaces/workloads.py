@@ -24,7 +24,6 @@ class Workload:
     make_body: Callable[[Random], Body] | None
     requests: int = 4
     clients: int = 1
-    reuses_connections: bool = True
 
 
 def _text(rng: Random, chars: int) -> str:
@@ -85,13 +84,18 @@ def _tokenize(chars: int, rng: Random) -> Body:
     return {"prompt": _text(rng, chars)}
 
 
+def _tokenize_chat(turns: int, rng: Random) -> Body:
+    return {"messages": _history(turns, rng)}
+
+
+def _detokenize(tokens: int, rng: Random) -> Body:
+    return {"tokens": rng.choices(range(32, 128), k=tokens)}
+
+
 def list_workloads(*, with_adapter: bool, with_images: bool) -> Iterator[Workload]:
     """Prompts fit into 2,048 tokens even with one token per character."""
     complete, chat = partial(Workload, path="/v1/completions"), partial(Workload, path="/v1/chat/completions")
     yield complete("completion, 1 token", make_body=partial(_completion, 24, 1), requests=12)
-    yield complete(
-        "the same, new connections", make_body=partial(_completion, 24, 1), requests=12, reuses_connections=False
-    )
     yield complete("completion", make_body=partial(_completion, 24, 16))
     yield complete("completion, streamed", make_body=partial(_completion, 24, 16, stream=True))
     yield complete("completion, 32 clients", make_body=partial(_completion, 24, 8), requests=64, clients=32)
@@ -116,9 +120,12 @@ def list_workloads(*, with_adapter: bool, with_images: bool) -> Iterator[Workloa
     yield Workload("message, 21 turns, streamed", "/v1/messages", partial(_message, 21, stream=True))
     yield Workload("tokenize", "/tokenize", partial(_tokenize, 24), requests=100)
     yield Workload("tokenize, 1,800 characters", "/tokenize", partial(_tokenize, 1800), requests=40)
-    yield Workload("tokenize, new connections", "/tokenize", partial(_tokenize, 24), 100, reuses_connections=False)
+    yield Workload("tokenize, chat", "/tokenize", partial(_tokenize_chat, 5), requests=40)
+    yield Workload("detokenize", "/detokenize", partial(_detokenize, 64), requests=100)
+    yield Workload("count tokens", "/v1/messages/count_tokens", partial(_tokenize_chat, 5), requests=40)
     yield Workload("models", "/v1/models", None, requests=200)
-    yield Workload("metrics", "/metrics", None, requests=10)
+    yield Workload("version", "/version", None, requests=200)
+    yield Workload("metrics", "/metrics", None, requests=20)
     if with_adapter:
         yield complete("LoRA", make_body=partial(_completion, 24, 16, model=ADAPTER_NAME))
         yield complete(
