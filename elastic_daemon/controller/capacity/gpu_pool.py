@@ -356,7 +356,7 @@ class GpuPool:
 
     def _choose(self, rank: int, candidates: Collection[str], count: int) -> tuple[str, ...]:
         """Pick GPUs on one node for `count` processes: the rank's previous GPUs, else its home GPUs, else any."""
-        first = rank * self._shards
+        first, candidates = rank * self._shards, set(candidates)
         home = self._default_gpus[first // self._ranks_per_gpu : (first + self._shards - 1) // self._ranks_per_gpu + 1]
         previous = self._assignments.get(rank, ())
         # GPUs that other ranks avoid come late, or ranks that fail together would swap places. Those that this rank
