@@ -255,6 +255,10 @@ class TokenGapTracker:
     def __init__(self) -> None:
         self._gap_started_at: dict[str, float] = {}
 
+    @property
+    def has_open_gaps(self) -> bool:
+        return bool(self._gap_started_at)
+
     def start_gaps(self, last_token_at: Mapping[str, float]) -> None:
         """Open a gap for each request, at the time of its last token, unless one is already open."""
         for request_id, since in last_token_at.items():

@@ -54,13 +54,18 @@ class RequestObserver:
         """Start measuring token gaps for requests that continue in another group or on another rank."""
         self._gaps.start_gaps(last_token_times)
 
+    def on_delivered(self, outputs: Iterable[EngineCoreOutput], now: float) -> None:
+        """Close the token gaps of a step's outputs, including those that take the fast path and skip `on_output`."""
+        if self._gaps.has_open_gaps:
+            gaps = [self._gaps.on_tokens(output.request_id, now) for output in outputs if output.new_token_ids]
+            self._closed_gaps += [gap for gap in gaps if gap is not None]
+
     def on_output(self, output: EngineCoreOutput, now: float) -> None:
         request_id = output.request_id
-        if output.new_token_ids and (gap := self._gaps.on_tokens(request_id, now)) is not None:
-            self._closed_gaps.append(gap)
         if self.traces is not None:
             self.traces.add_tokens(request_id, len(output.new_token_ids))
         if output.finished:
+            self.on_delivered((output,), now)  # before its gap is forgotten
             self.on_requests_end((request_id,), str(output.finish_reason))
 
     def on_requests_end(self, request_ids: Collection[str], reason: str) -> None:
