@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, assert_never
@@ -16,7 +16,7 @@ from typing import Final, Protocol, assert_never
 from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread, run_with_restart
 from elastic_daemon.controller.protocol import Identity, WeightFile
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
-from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, list_weight_files
+from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, is_checkpoint_cached, list_weight_files
 from elastic_daemon.node.checkpoint_watch import watch_checkpoint
 from elastic_daemon.node.expert_copies.store import CopyStore
 from elastic_daemon.node.kv_pool.endpoint import KvEndpoint
@@ -261,6 +261,8 @@ class Node:
         await self._owner.check_runtime_dir()
         if self._config.device is Device.CUDA:
             await self.ranks.wait_for_predecessor(command.rank)
+        if command.is_light and await self._is_full_start_faster():
+            command = replace(command, is_light=False)
         try:
             pids = await self.ranks.fork(self.kv_pool.assign(self._make_fork_request(command)))
         except ControlClosed:
@@ -269,6 +271,15 @@ class Node:
             self._forget_rank(identity)
             return self._owner.report(m.RankForkFailed(*identity, str(error)))
         self._owner.report(m.RankForked(*identity, pids))
+
+    async def _is_full_start_faster(self) -> bool:
+        """Return True on CPU with a cached checkpoint, where a light start saves no time and adds a respread.
+
+        A GPU receives experts from its peers many times faster than vLLM loads them, even from the page cache.
+        """
+        if self._config.device is Device.CUDA or not (self._request and self.model and self.model.directory):
+            return False
+        return await is_checkpoint_cached(Path(self.model.directory), self._request.arguments)
 
     def _make_fork_request(self, command: m.StartRank) -> ForkRank:
         runtime = self._runtime

@@ -11,8 +11,8 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import GpuPool
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts.holdings import ExpertTracker
-from elastic_daemon.controller.membership import RankRecord
-from elastic_daemon.controller.placement import Placement, evacuate, respread, single_copies
+from elastic_daemon.controller.membership import RankRecord, RankState
+from elastic_daemon.controller.placement import Placement, evacuate, initial, respread, single_copies
 from elastic_daemon.controller.state import STEPPING_PHASES, ControllerState
 
 COPY_REPORT_INTERVAL_S = 10.0
@@ -24,6 +24,15 @@ def plan_respread(action: p.PlanSpread) -> p.SpreadPlanned:
     placement = action.placement
     plan = respread(placement, placement.ranks, action.host_copies, action.tokens, action.hosts, action.excesses)
     return p.SpreadPlanned(action.number, plan.placement, len(plan.loads))
+
+
+def predict_joining_experts(placement: Placement, joining: set[int]) -> set[tuple[int, int]]:
+    """Return the (layer, expert) pairs that these ranks load in a full start."""
+    if not joining:
+        return set()
+    ranks = sorted({*placement.ranks, *joining})
+    maps = initial(placement.experts, placement.layers, ranks, placement.slots_per_rank).expert_maps
+    return {(layer, expert) for rank in joining for layer, row in enumerate(maps[rank].tolist()) for expert in row}
 
 
 class MovePurpose(StrEnum):
@@ -246,7 +255,8 @@ class RespreadManager:
     def store_single_copies(self) -> None:
         """Request a host copy of each expert that only one rank holds, unless that rank's node already has one.
 
-        A rank with peers, but none on its node, copies nothing, because they could not read it.
+        A rank with peers, but none on its node, copies nothing, because they could not read it. Experts that a
+        starting rank will bring go last, since full redundancy does not wait for their copies.
         """
         placement, nodes = self._experts.placement, self._experts.nodes
         if not self._core.policy.host_copies or placement is None:
@@ -258,7 +268,10 @@ class RespreadManager:
                 wanted[rank].append((layer, slot, expert))
         self._missing_copies = {(layer, expert) for experts in wanted.values() for layer, _, expert in experts}
         self._schedule_copy_retry()
+        joining = self._core.ranks.ids_in(RankState.STARTING, RankState.STANDBY) if wanted else set()
+        arriving = predict_joining_experts(placement, joining)
         for rank, experts in wanted.items():
+            experts.sort(key=lambda copy: (copy[0], copy[2]) in arriving)
             if rank in self._copy_progress:
                 self._report_copy_progress(rank)
             self._copy_progress[rank] = _CopyProgress(len(experts), self._core.now)

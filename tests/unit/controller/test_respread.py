@@ -175,6 +175,20 @@ def test_single_copies_are_stored_in_host_memory() -> None:
     assert sum(event["experts"] for event in events("experts_stored", shell.actions)) == len(stores(shell))
 
 
+def test_experts_that_a_starting_rank_brings_are_stored_last() -> None:
+    shell = Shell(replace(COPYING, restore=True)).serve().settle()
+    brought = {(layer, e) for layer, row in enumerate(shell.first_placement().expert_maps[2].tolist()) for e in row}
+    shell.exited(2)
+    assert of(p.StartRank, shell.recover(0, 1, 3).tick())
+    requests = of(p.StoreExperts, shell.tick())
+    orders = [[(layer, expert) in brought for layer, _, expert in request.experts] for request in requests]
+    assert any(len(set(order)) == 2 for order in orders)
+    assert all(order == sorted(order) for order in orders)
+    for request in requests:
+        shell.stored(request)
+    assert safety(shell) == 1, "none is left out"
+
+
 def test_copy_progress_is_reported_in_batches() -> None:
     shell = Shell(COPYING).serve()
     shell.tick()
