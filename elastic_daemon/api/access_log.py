@@ -1,11 +1,10 @@
 """The access log: one line for each request, when it ends. It never has a query, a key or a body."""
 
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from typing import Final
 
 import structlog
-from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from elastic_daemon.api.paths import is_control_path, needs_admin, resolve_path_alias
@@ -54,7 +53,7 @@ class AccessLog:
                 "method": scope["method"],
                 "path": scope["path"],
                 "status": status,
-                "request_id": get_request_id(scope) or Headers(raw=list(headers)).get("x-request-id"),
+                "request_id": get_request_id(scope) or _find_request_id(headers),
                 "client": (scope.get("client") or (None,))[0],
                 "seconds": round(time.monotonic() - started_at, 3),
             }
@@ -64,6 +63,13 @@ class AccessLog:
     def _is_omitted(self, method: str, path: str) -> bool:
         canonical = resolve_path_alias(method, path)
         return path in self._excluded or (is_control_path(canonical) and not needs_admin(method, canonical))
+
+
+def _find_request_id(headers: Iterable[tuple[bytes, bytes]]) -> str | None:
+    for name, value in headers:
+        if name == b"x-request-id":
+            return value.decode("latin-1")
+    return None
 
 
 def _shorten(value: object) -> object:

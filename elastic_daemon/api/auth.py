@@ -141,8 +141,9 @@ def make_auth_rules(settings: Settings) -> AuthRules:
 
 def get_authorization(headers: Headers) -> str | None:
     """Return the Authorization header, or its equivalent from the `x-api-key` header of Anthropic's clients."""
-    authorization, key = headers.get("authorization"), headers.get("x-api-key")
-    return f"Bearer {key}" if authorization is None and key is not None else authorization
+    if authorizations := headers.getlist("authorization"):  # `get` raises and catches an exception if it is missing
+        return authorizations[0]
+    return f"Bearer {keys[0]}" if (keys := headers.getlist("x-api-key")) else None
 
 
 def _matches_any_digest(authorization: str | None, key_digests: Sequence[bytes]) -> bool:

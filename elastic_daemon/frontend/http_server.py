@@ -33,6 +33,7 @@ from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.edge import add_edge_middleware
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
 from elastic_daemon.api.listeners import RateLimitedLog
+from elastic_daemon.api.route_index import RouteIndex
 from elastic_daemon.api.server import EmbeddedServer, make_server_config
 from elastic_daemon.api.ssl_refresh import reload_certificate_async
 from elastic_daemon.errors import ConfigError
@@ -208,6 +209,7 @@ class ApiServer:
         exit_on_output_handler_failure(self._llm)
         openai_app = await make_app_with_retry(deployment, self._llm)
         self._build_document = openai_app.openapi if openai_app.openapi_url else None
+        openai_app.router.routes.insert(0, RouteIndex(openai_app.routes))
         state = openai_app.state
         offload_rendering(state, self._sandboxes)
         self._background = state.openai_serving_responses = BackgroundResponses(state.openai_serving_responses)
