@@ -13,7 +13,7 @@ import numpy as np
 from elastic_daemon import __version__
 from elastic_daemon.controller.membership import SERVING_STATES, Status
 from elastic_daemon.controller.placement import Hosts, IntArray, NodeCopies, Placement
-from elastic_daemon.controller.placement.model import count_held_slots
+from elastic_daemon.controller.placement.model import count_held_slots, stack_expert_maps
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryReport
 
 HEALTHY_STATUSES = (Status.OK, Status.DEGRADED, Status.RECOVERING)
@@ -213,6 +213,10 @@ class PlacementView:
             "sole": (held & single[:, None, :]).sum(axis=(0, 2)).tolist(),
             "host_copies": int(in_host.sum()),
         }
+
+    def table(self) -> IntArray:
+        """Return the expert maps of `ranks`, [layers, N, S]."""
+        return stack_expert_maps(self.placement)[:, np.isin(self.placement.ranks, self.ranks)]
 
     def presence(self) -> IntArray:
         """Return 1 where a rank holds an expert, and 0 elsewhere: [layers, ranks, experts]."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import lru_cache
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -51,14 +53,26 @@ class Placement:
 
     def __post_init__(self) -> None:
         require_positive(experts=self.experts)
-        expert_maps = {int(rank): _freeze_expert_map(rank, self.expert_maps[rank]) for rank in sorted(self.expert_maps)}
-        shapes = {expert_map.shape for expert_map in expert_maps.values()}
+        expert_maps = {int(rank): self._validate(rank, self.expert_maps[rank]) for rank in self.expert_maps}
+        self._set_expert_maps(expert_maps)
+
+    def _validate(self, rank: int, expert_map: npt.ArrayLike) -> IntArray:
+        frozen = _freeze_expert_map(rank, expert_map)
+        if frozen.min() < EMPTY or frozen.max() >= self.experts:
+            raise PlacementError(f"rank {rank} holds expert ids outside {EMPTY}..{self.experts - 1}")
+        return frozen
+
+    def _set_expert_maps(self, validated: Mapping[int, IntArray]) -> None:
+        shapes = {expert_map.shape for expert_map in validated.values()}
         if len(shapes) != 1:
             raise PlacementError(f"expert maps must have one shape [layers, slots], got {sorted(shapes) or 'no ranks'}")
-        for rank, expert_map in expert_maps.items():
-            if expert_map.min() < EMPTY or expert_map.max() >= self.experts:
-                raise PlacementError(f"rank {rank} holds expert ids outside {EMPTY}..{self.experts - 1}")
-        object.__setattr__(self, "expert_maps", expert_maps)
+        object.__setattr__(self, "expert_maps", {rank: validated[rank] for rank in sorted(validated)})
+
+    def _derive(self, validated: Mapping[int, IntArray]) -> Placement:
+        """Return a placement that shares these maps. Each rank reports a move, so none may cost a copy of all."""
+        placement = copy.copy(self)
+        placement._set_expert_maps(validated)
+        return placement
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -86,7 +100,7 @@ class Placement:
         kept = set(ranks)
         if unknown := sorted(kept - set(self.ranks)):
             raise PlacementError(f"ranks {unknown} are not in the placement, which has {list(self.ranks)}")
-        return Placement(self.experts, {rank: self.expert_maps[rank] for rank in kept})
+        return self._derive({int(rank): self.expert_maps[rank] for rank in kept})
 
     def without(self, ranks: Iterable[int]) -> Placement:
         """Return the placement without these ranks, ignoring unknown ones. Raise PlacementError if none remains."""
@@ -94,7 +108,8 @@ class Placement:
 
     def with_expert_maps(self, expert_maps: Mapping[int, IntArray]) -> Placement:
         """Return the placement with these expert maps added or replaced."""
-        return Placement(self.experts, {**self.expert_maps, **expert_maps})
+        validated = {int(rank): self._validate(rank, expert_map) for rank, expert_map in expert_maps.items()}
+        return self._derive({**self.expert_maps, **validated})
 
     def empty_expert_map(self) -> IntArray:
         """Return an expert map with only empty slots, [layers, S]."""
@@ -178,7 +193,16 @@ def survivable_losses(experts: int, ranks: int, slots: int) -> int:
 
 def copies(placement: Placement) -> IntArray:
     """Return the number of distinct ranks that hold each expert, [layers, E]."""
-    return np.asarray((count_held_slots(placement) > 0).sum(axis=1), dtype=np.int64)
+    return count_holders(stack_expert_maps(placement), placement.experts)
+
+
+def count_holders(table: IntArray, experts: int) -> IntArray:
+    """Return how many ranks of `table` [layers, N, S] hold each expert, [layers, E]."""
+    layers, table = len(table), np.sort(table, axis=2)
+    counts = table != EMPTY
+    counts[:, :, 1:] &= table[:, :, 1:] != table[:, :, :-1]  # a rank counts once
+    ids = table + np.arange(layers)[:, None, None] * experts
+    return np.bincount(ids[counts], minlength=layers * experts).reshape(layers, experts)
 
 
 def missing(placement: Placement) -> tuple[tuple[int, int], ...]:
@@ -205,27 +229,27 @@ def expert_safety(
     so it counts for a single loss, if there is such a slot. The result is then a lower bound. It is at most N - 1.
     The other arguments are as in `readable_copies`.
     """
-    held, readable = count_held_slots(placement), readable_copies(placement, host_copies, hosts)
-    holders = np.where(readable.all(axis=1), len(placement.ranks), (held > 0).sum(axis=1))
-    if holders.min() == 1 and _nodes_cover_any_loss(placement, held, readable, hosts):
-        return 1
-    return int(holders.min()) - 1
+    table, nodes = stack_expert_maps(placement), indices_by_node(placement, hosts)
+    holders = count_holders(table, placement.experts)
+    stored = [stored_on(node, placement, host_copies) for node in nodes]
+    fewest = int(np.where(np.all(stored, axis=0), len(placement.ranks), holders).min())
+    if fewest == 1 and holders.all():
+        by_node = zip(nodes.values(), stored, strict=True)
+        if all(_node_covers_any_loss(table[:, ranks], holders, in_host) for ranks, in_host in by_node):
+            return 1
+    return fewest - 1
 
 
-def _nodes_cover_any_loss(placement: Placement, held: IntArray, readable: BoolArray, hosts: Hosts | None) -> bool:
-    """Return True if the other ranks of each rank's node can load from host memory what only that rank holds."""
-    total = held.sum(axis=1, keepdims=True)
-    sole = (held > 0) & (held == total)
-    if not total.all() or (sole & ~readable).any():
+def _node_covers_any_loss(table: IntArray, holders: IntArray, stored: BoolArray) -> bool:
+    """Return True if the other ranks of a node can load from host memory what only one of them holds.
+
+    `table` has the node's ranks, and `holders` counts those of all nodes.
+    """
+    _, ranks, slots = table.shape
+    only_here = count_holders(table, holders.shape[1]) == holders
+    if (only_here & (holders == 1) & ~stored).any():
         return False
-    for ranks in indices_by_node(placement, hosts).values():
-        own = held[:, ranks]
-        on_peers = own.sum(axis=1, keepdims=True) - own
-        kept = (on_peers > 0) & (on_peers == total - own)  # no other node holds it, so it keeps one slot here
-        spare = (len(ranks) - 1) * placement.slots_per_rank - kept.sum(axis=2)
-        if (spare < sole[:, ranks].sum(axis=2)).any():
-            return False
-    return True
+    return bool(only_here.sum(axis=1).max() <= (ranks - 1) * slots)  # each of these keeps one slot on the node
 
 
 def readable_copies(
@@ -237,12 +261,23 @@ def readable_copies(
     """
     readable = np.zeros((placement.layers, len(placement.ranks), placement.experts), dtype=bool)
     for node, ranks in indices_by_node(placement, hosts).items():
-        pairs = host_copies.get(node) if isinstance(host_copies, Mapping) else host_copies
-        layers, experts = np.fromiter(chain.from_iterable(pairs or ()), dtype=np.int64).reshape(-1, 2).T
-        stored = np.zeros((placement.layers, 1, placement.experts), dtype=bool)
-        stored[layers, 0, experts] = True
-        readable[:, ranks] = stored
+        readable[:, ranks] = stored_on(node, placement, host_copies)[:, None]
     return readable
+
+
+def stored_on(node: str, placement: Placement, host_copies: HostCopies | NodeCopies | None) -> BoolArray:
+    """Return whether a node has a host copy of each expert, [layers, E]."""
+    pairs = host_copies.get(node) if isinstance(host_copies, Mapping) else host_copies
+    return _to_mask(frozenset(pairs or ()), (placement.layers, placement.experts))
+
+
+@lru_cache(maxsize=128)  # a node has thousands of copies, and they do not change during a recovery
+def _to_mask(pairs: frozenset[tuple[int, int]], shape: tuple[int, int]) -> BoolArray:
+    layers, experts = np.fromiter(chain.from_iterable(pairs), dtype=np.int64).reshape(-1, 2).T
+    mask = np.zeros(shape, dtype=bool)
+    mask[layers, experts] = True
+    mask.flags.writeable = False
+    return mask
 
 
 def indices_by_node(placement: Placement, hosts: Hosts | None) -> dict[str, list[int]]:

@@ -23,6 +23,7 @@ from elastic_daemon.controller.placement.model import (
     SlotLoad,
     Source,
     copies,
+    count_holders,
     placement_from_table,
     readable_copies,
     require_slots,
@@ -278,7 +279,7 @@ class _RepairPlanner:
         # As in `PlacementTables`, but with an extra last expert that counts the `EMPTY` slots.
         self.held = np.zeros((layers, ranks, start.experts + 1), dtype=np.int16)
         np.add.at(self.held, (np.arange(layers)[:, None, None], np.arange(ranks)[:, None], self.table), np.int16(1))
-        self.copies: IntArray = (self.held > 0).sum(axis=1)  # [layers, E + 1]
+        self.copies = count_holders(self.table % (start.experts + 1), start.experts + 1)  # [layers, E + 1]
         self.loads_per_rank = [0] * ranks
         self.loads: list[tuple[int, int, int, int, int]] = []  # (layer, rank, slot, expert, evicted expert)
 
@@ -317,7 +318,7 @@ class _RepairPlanner:
             for position, (layer, index, slot, expert, evicts) in enumerate(self.loads):
                 if counts[index] - fewest < 2 or evicts == EMPTY or self.held[layer, index, evicts]:
                     continue  # in the last two cases, the load costs no copy here, but would on another rank
-                others = np.flatnonzero(self.held[layer, :, evicts]).tolist()
+                others = self.held[layer, :, evicts].nonzero()[0].tolist()
                 if self.readable[layer, index, expert]:  # a load from host memory must remain one
                     others = [other for other in others if self.readable[layer, other, expert]]
                 other = min(others, key=counts.__getitem__, default=index)

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import PlacementView
+from elastic_daemon.controller.placement.model import BoolArray, count_holders, stored_on
 from elastic_daemon.head.supervisor.links.systemd import SERVING_STATUSES
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.wire.node_messages import KnownCopies, PrefetchCheckpoint
@@ -19,20 +20,20 @@ def classify_copies(view: PlacementView) -> dict[str, KnownCopies]:
     """Classify each node's copies. One whose expert no rank holds is needed: a repair is about to read it."""
     if not view.host_copies:
         return {}
-    held, by_node = view.presence(), {}
-    holders = held.sum(axis=1).tolist()
-    for node, copies in view.host_copies.items():
-        on_node = held[:, [view.nodes.get(rank, "") == node for rank in view.ranks]].sum(axis=1).tolist()
-        needed, redundant, obsolete = [], [], []
-        for layer, expert in copies:
-            if holders[layer][expert] and not on_node[layer][expert]:
-                obsolete.append((layer, expert))
-            elif holders[layer][expert] > 1:
-                redundant.append((layer, expert))
-            else:
-                needed.append((layer, expert))
-        by_node[node] = KnownCopies(tuple(needed), tuple(redundant), tuple(obsolete))
+    table, experts, by_node = view.table(), view.placement.experts, {}
+    holders = count_holders(table, experts)
+    for node in view.host_copies:
+        stored = stored_on(node, view.placement, view.host_copies)
+        on_node = count_holders(table[:, [view.nodes.get(rank, "") == node for rank in view.ranks]], experts)
+        obsolete = stored & (holders > 0) & (on_node == 0)
+        redundant = stored & ~obsolete & (holders > 1)
+        by_node[node] = KnownCopies(*map(_to_pairs, (stored & ~obsolete & ~redundant, redundant, obsolete)))
     return by_node
+
+
+def _to_pairs(mask: BoolArray) -> tuple[tuple[int, int], ...]:
+    layers, experts = mask.nonzero()
+    return tuple(zip(layers.tolist(), experts.tolist(), strict=True))
 
 
 class CopyClassifier:
