@@ -44,6 +44,9 @@ SHUTDOWN_PHASES = (Phase.STOPPING, Phase.ABORTING, Phase.EXITED)
 EVENTS_WHILE_ABORTING = p.Tick | p.Stalled | p.OperatorEvent | p.FrontendExited | p.RankExited | p.HostLost
 """The events that are still handled in that phase. None of them starts a group change."""
 
+REPLIES = p.RankQuiesced | p.RankFenced | p.RankRegrouped | p.RankRespread | p.RankStored
+"""Each member sends these, and a reconciliation looks at all ranks, so one for each would take quadratic time."""
+
 
 class Controller:
     """Routes events to the components. Each has its own state, and depends only on those constructed before it."""
@@ -122,10 +125,17 @@ class Controller:
         self.core.advance_clock(now)
         if self.core.phase is Phase.EXITED:
             return ()
+        stage = self._stage
         if self.core.phase is not Phase.ABORTING or isinstance(event, EVENTS_WHILE_ABORTING):
             self._dispatch(event)
-        self._reconcile()
+        if not isinstance(event, REPLIES) or self._stage != stage:
+            self._reconcile()
         return self._flush()
+
+    @property
+    def _stage(self) -> tuple[Phase, int, bool]:
+        """All that one of the `REPLIES` can change and a reconciliation depends on. Usually only the last one does."""
+        return self.core.phase, self.core.ranks.revision, self.respread.is_moving
 
     def _flush(self) -> tuple[p.Action, ...]:
         """Return the pending actions, preceded by the snapshot so that a supervisor crash cannot undo them."""

@@ -112,7 +112,7 @@ class Deadlines:
 
     @property
     def earliest(self) -> float | None:
-        return min((at for by_rank in self._by_kind.values() for at in by_rank.values()), default=None)
+        return min((min(by_rank.values()) for by_rank in self._by_kind.values()), default=None)
 
     def pop_due(self, kind: Deadline, now: float) -> tuple[int, ...]:
         """Disarm the expired deadlines of one kind, and return their ranks in ascending order."""

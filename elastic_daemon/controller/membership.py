@@ -71,6 +71,7 @@ class Membership:
 
     def __init__(self) -> None:
         self._records: dict[int, RankRecord] = {}  # ascending by rank
+        self._by_states: dict[tuple[RankState, ...], tuple[RankRecord, ...]] = {}  # each event asks many times
         self.last_incarnation = 0
         self.epoch = 0
         self.revision = 0  # incremented on every change
@@ -110,6 +111,7 @@ class Membership:
 
     def _put(self, record: RankRecord) -> RankRecord:
         self.revision += 1
+        self._by_states.clear()
         is_new = record.rank not in self._records
         self._records[record.rank] = record
         if is_new:
@@ -126,10 +128,12 @@ class Membership:
         return None if record is None else record.state
 
     def in_states(self, *states: RankState) -> tuple[RankRecord, ...]:
-        return tuple(record for record in self._records.values() if record.state in states)
+        if states not in self._by_states:
+            self._by_states[states] = tuple(record for record in self._records.values() if record.state in states)
+        return self._by_states[states]
 
     def ids_in(self, *states: RankState) -> set[int]:
-        return {rank for rank, record in self._records.items() if record.state in states}
+        return {record.rank for record in self.in_states(*states)}
 
     @property
     def members(self) -> tuple[RankRecord, ...]:

@@ -15,14 +15,16 @@ import msgspec
 import numpy as np
 import structlog
 
-from elastic_daemon.controller.placement import IntArray, Placement
+from elastic_daemon.controller.nodes.head_failover import ReplicatedState
+from elastic_daemon.controller.placement import IntArray
+from elastic_daemon.controller.protocol import Regroup, Respread
 
 log = structlog.get_logger(__name__)
 
 MAX_LINE_BYTES = 64 * 1024 * 1024
 """Far above the largest message: placement tables for 58 layers and 72 ranks take 100 kB."""
-CACHED_FIELDS = ("placement", "tokens")
-"""Large immutable fields that are the same for all ranks, and are therefore encoded only once."""
+CACHED_FIELDS = ("placement", "tokens", "controller")
+"""Large immutable fields that are the same for all ranks or nodes, and are therefore encoded only once."""
 
 _encoded_fields: dict[str, tuple[object, msgspec.Raw]] = {}
 
@@ -32,7 +34,7 @@ class InvalidMessage(ValueError):
 
 
 def _with_cached_fields(message: Any) -> object:
-    if not isinstance(getattr(message, "placement", None), Placement):
+    if not isinstance(message, Regroup | Respread | ReplicatedState):
         return message
     values = {field.name: getattr(message, field.name) for field in fields(message)}
     for name in values.keys() & CACHED_FIELDS:
@@ -48,11 +50,11 @@ def wire_tag(type_: type) -> str:
 
 
 def encode(message: Any) -> bytes:
-    envelope = (wire_tag(type(message)), _with_cached_fields(message))
+    tag = wire_tag(type(message))
     try:
-        return _ENCODER.encode(envelope) + b"\n"
+        return _ENCODER.encode((tag, _with_cached_fields(message))) + b"\n"
     except UnicodeEncodeError:  # an error text can contain a file name that is not valid UTF-8
-        plain = msgspec.to_builtins(envelope, enc_hook=_encode_hook)
+        plain = msgspec.to_builtins((tag, message), enc_hook=_encode_hook)
         return json.dumps(plain, ensure_ascii=False).encode(errors="replace") + b"\n"
 
 

@@ -94,11 +94,17 @@ def make_portable(snapshot: p.ControllerSnapshot) -> p.ControllerSnapshot:
 
     The expert load goes too. It is large, and is measured again.
     """
-    ranks = (replace(rank, began=None, gpus=rank.gpus if node_of(rank.gpus) else ()) for rank in snapshot.ranks)
+    ranks = map(_make_rank_portable, snapshot.ranks)
     places = {rank: gpus for rank, gpus in snapshot.places.items() if node_of(gpus)}
     return replace(
         snapshot, ranks=tuple(ranks), places=places, gpus=None, stop_by=None, ended=None, closed=False, tokens=None
     )
+
+
+def _make_rank_portable(rank: p.RankSnapshot) -> p.RankSnapshot:
+    gpus = rank.gpus if node_of(rank.gpus) else ()
+    is_portable = rank.began is None and gpus == rank.gpus  # most are, and a recovery saves several snapshots
+    return rank if is_portable else replace(rank, began=None, gpus=gpus)
 
 
 def list_heads(own_id: str, earlier: Iterable[str]) -> tuple[str, ...]:

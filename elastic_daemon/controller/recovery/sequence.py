@@ -16,7 +16,7 @@ from elastic_daemon.controller.experts.holdings import ExpertTracker
 from elastic_daemon.controller.experts.respread import RespreadManager
 from elastic_daemon.controller.frontend import FrontendLifecycle
 from elastic_daemon.controller.membership import MEMBER_STATES, SERVING_STATES, RankRecord, RankState
-from elastic_daemon.controller.placement import NotEnoughSlots, reload_slots, repair
+from elastic_daemon.controller.placement import NotEnoughSlots, SlotLoad, reload_slots, repair
 from elastic_daemon.controller.recovery.record import FaultStreak, Recovery
 from elastic_daemon.controller.shutdown import EXIT_START_FAILED, Shutdown
 from elastic_daemon.controller.state import PHASE_TIMERS, ControllerState, Phase
@@ -346,7 +346,9 @@ class RecoveryCoordinator:
         core.record_event("regrouping", epoch=core.epoch, members=members, loads=len(plan.loads))
         node_names = sorted(set(nodes.values()))
         node_ids = tuple(node_names.index(nodes[rank]) for rank in members) if len(node_names) > 1 else ()
-        loads = {rank: tuple(load for load in plan.loads if load.rank == rank) for rank in members}
+        loads: dict[int, list[SlotLoad]] = {rank: [] for rank in members}
+        for load in plan.loads:
+            loads[load.rank].append(load)
         load_s = {rank: core.policy.expert_load_timeout(len(loads[rank])) for rank in members if loads[rank]}
         self.loading_until = {rank: core.now + seconds for rank, seconds in load_s.items()}
         self._load_timeout_s = max(load_s.values(), default=0.0)
@@ -356,7 +358,8 @@ class RecoveryCoordinator:
         tokens, caches = self._experts.expert_load, (core.cache_generation, core.steps.doubted)
         for rank in members:
             core.deadlines.arm(Deadline.REGROUP, loads_done_at + self.regroup_timeout_s, rank)
-            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], node_ids, tokens, *caches))
+            own_loads = tuple(loads[rank])
+            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, own_loads, node_ids, tokens, *caches))
 
     def on_regroup_timeout(self) -> str:
         """Lengthen the next regroup's timeout, and return the error message for this one."""

@@ -84,6 +84,7 @@ class ControlLoop:
         self._is_takeover = is_takeover
         self._started: tuple[Controller, Executor] | None = None
         self._wake = asyncio.Event()
+        self._wake_at = 0.0  # when `run` wakes by itself
 
     @property
     def controller(self) -> Controller | None:
@@ -124,10 +125,13 @@ class ControlLoop:
             return
         controller, executor = self._started
         try:
-            executor.execute(decision(controller))
+            executor.execute(actions := decision(controller))
+            deadline = controller.next_deadline()
+            # Most replies of ranks change nothing, and each iteration of `run` looks at all ranks.
+            if actions or (deadline is not None and deadline < self._wake_at):
+                self._wake.set()
         except Exception as error:
             self.on_unexpected_error(error)
-        self._wake.set()
 
     async def run(self, poll: Callable[[], None], before_tick: Callable[[Controller, float], None]) -> p.Exit:
         """Send the controller a Tick at each of its deadlines until the daemon exits. Each iteration calls `poll`."""
@@ -149,8 +153,9 @@ class ControlLoop:
         return self.exit.result()
 
     async def _sleep(self, seconds: float) -> None:
-        """Return early after an event, which may have changed the next deadline."""
+        """Return early after an event that has led to an action or to an earlier deadline."""
         self._wake.clear()
+        self._wake_at = time.monotonic() + seconds
         waker: asyncio.Future[Any] = asyncio.ensure_future(self._wake.wait())
         await asyncio.wait({waker, self.exit}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         waker.cancel()

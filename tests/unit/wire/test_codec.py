@@ -209,3 +209,11 @@ async def test_truncated_last_line_is_dropped() -> None:
 def test_invalid_utf8_is_replaced() -> None:
     line = encode(p.RankFailed(2, 7, "no /models/\udcff", by_device=False))
     assert Decoder[Any](r.FromRank).decode(line) == p.RankFailed(2, 7, "no /models/?", by_device=False)
+
+
+def test_invalid_utf8_is_replaced_in_a_field_that_is_encoded_once() -> None:
+    absent = {2: "no /models/\udcff"}
+    snapshot = p.ControllerSnapshot(1, 1, (), absent, (), {}, (), True, None, None, True, None, None)
+    state = a.STATE_DECODER.decode(encode(ReplicatedState("config", "lineage", 0, 0, snapshot, {})))
+    assert state is not None
+    assert state.controller.absent == {2: "no /models/?"}

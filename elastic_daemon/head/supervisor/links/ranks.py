@@ -1,7 +1,8 @@
 """The supervisor's side of the control connections to the ranks."""
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
@@ -32,13 +33,13 @@ class RankLinks:
         self._metrics = metrics
         self._dispatch = dispatch
         self._log_level = log_level
-        self._peers: dict[p.Identity, RankPeer] = {}
+        self._peers: dict[int, dict[int, RankPeer]] = defaultdict(dict)  # by rank and incarnation
         self._rendezvous: Rendezvous | None = None
         self._pending_fences: dict[int, p.Fence] = {}  # for ranks that have not yet reconnected after a failover
 
     def on_connect(self, peer: RankPeer) -> None:
         identity = peer.rank, peer.incarnation
-        self._peers[identity] = peer
+        self._peers[peer.rank][peer.incarnation] = peer
         peer.send(SetLogLevel(self._log_level))  # a reload may have changed it since the fork
         if self._rendezvous is not None:
             self._send_rendezvous(peer, self._rendezvous)
@@ -47,10 +48,13 @@ class RankLinks:
         if (fence := self._pending_fences.pop(peer.rank, None)) is not None:
             peer.send(fence)
 
+    def _all_peers(self) -> Iterator[RankPeer]:
+        return (peer for peers in self._peers.values() for peer in peers.values())
+
     def set_rendezvous(self, rendezvous: Rendezvous) -> None:
         """Send the store's address to all ranks. After a failover, first wait for the worker nodes."""
         self._rendezvous = rendezvous
-        for peer in self._peers.values():
+        for peer in self._all_peers():
             self._send_rendezvous(peer, rendezvous)
 
     def _send_rendezvous(self, peer: RankPeer, rendezvous: Rendezvous) -> None:
@@ -66,7 +70,8 @@ class RankLinks:
         self._dispatch(message)
 
     def remove_rank(self, identity: p.Identity) -> None:
-        self._peers.pop(identity, None)
+        rank, incarnation = identity
+        self._peers[rank].pop(incarnation, None)
 
     def send(self, action: p.RankAction) -> None:
         if isinstance(action, p.Fence) and action.epoch > self._barrier.epoch:
@@ -77,20 +82,19 @@ class RankLinks:
     def flush(self) -> None:
         """Send what the barrier releases to each rank's newest incarnation. Keep the last fence of an absent one."""
         for action in self._barrier.release():
-            newest = max((identity for identity in self._peers if identity[0] == action.rank), default=None)
-            if newest is not None:
-                self._peers[newest].send(action)
+            if peers := self._peers[action.rank]:
+                peers[max(peers)].send(action)
             elif isinstance(action, p.Fence):
                 self._pending_fences[action.rank] = action
 
     def set_log_level(self, level: str) -> None:
         self._log_level = level
-        for peer in self._peers.values():
+        for peer in self._all_peers():
             peer.send(SetLogLevel(level))
 
     async def call(self, identities: Iterable[p.Identity], method: str, chunk: int = 0) -> dict[int, Any]:
         """Run `RankPeer.call` on each connected rank in `identities`, and return the results by rank."""
-        peers = [self._peers[identity] for identity in identities if identity in self._peers]
+        peers = [peer for rank, incarnation in identities if (peer := self._peers[rank].get(incarnation))]
         results = await asyncio.gather(*(peer.call(method, chunk) for peer in peers))
         return {peer.rank: result for peer, result in zip(peers, results, strict=True)}
 
