@@ -11,6 +11,7 @@ from typing import Final
 
 MAGIC: Final = struct.pack("=I", 0x3C85F7CE)
 INTEGER: Final = struct.Struct("=q")
+READ_SIZE: Final = 1 << 16
 READY, NOT_READY = b"\0", b"\1"  # also the replies to a wait that has ended, and to one that was canceled
 
 
@@ -34,7 +35,17 @@ class Query(IntEnum):
 
 class Client:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.read, self.send = reader.readexactly, writer.write
+        self._reader, self.send = reader, writer.write
+        self._buffer, self._position = b"", 0
+
+    async def read(self, size: int) -> bytes:
+        if size < 0:
+            raise ValueError("a length cannot be negative")
+        if self._position + size > len(self._buffer):
+            data = self._buffer[self._position :] + await self._reader.read(READ_SIZE)
+            self._buffer, self._position = data + await self._reader.readexactly(max(size - len(data), 0)), 0
+        self._position += size
+        return self._buffer[self._position - size : self._position]
 
     async def read_integer(self) -> int:
         return int(INTEGER.unpack(await self.read(INTEGER.size))[0])
@@ -43,11 +54,28 @@ class Client:
         return await self.read(await self.read_integer())
 
     async def read_strings(self) -> list[bytes]:
-        return [await self.read_string() for _ in range(await self.read_integer())]
+        count, strings = await self.read_integer(), list[bytes]()
+        while len(strings) < count:
+            strings.append(await self.read_string())
+            strings += self._take_buffered_strings(count - len(strings))
+        return strings
+
+    def _take_buffered_strings(self, limit: int) -> list[bytes]:
+        """Each rank asks for the keys of its peers, so a group sends too many for a coroutine call for each."""
+        buffer, position, strings = self._buffer, self._position, []
+        size, header, unpack = len(buffer), INTEGER.size, INTEGER.unpack_from
+        for _ in range(limit):
+            start = position + header
+            if start > size or not start <= (end := start + unpack(buffer, position)[0]) <= size:
+                break
+            strings.append(buffer[start:end])
+            position = end
+        self._position = position
+        return strings
 
 
 def _pack(strings: Sequence[bytes]) -> bytes:
-    return b"".join(INTEGER.pack(len(string)) + string for string in strings)
+    return b"".join([INTEGER.pack(len(string)) + string for string in strings])
 
 
 class KeyValueStore:
@@ -92,7 +120,7 @@ class KeyValueStore:
             case Query.CHECK:
                 reply = READY if values.keys() >= set(await client.read_strings()) else NOT_READY
             case Query.WAIT:
-                if missing := {key for key in await client.read_strings() if key not in values}:
+                if missing := set(await client.read_strings()).difference(values):
                     self._missing[client] = missing
                 else:
                     reply = READY

@@ -1,10 +1,11 @@
 """The store through which ranks build each epoch's groups. It runs in the supervisor, so it survives any rank."""
 
-import asyncio
 import contextlib
 import secrets
 import socket
 import threading
+
+import uvloop
 
 from elastic_daemon.cluster.relay import StreamPair
 from elastic_daemon.head.supervisor.rendezvous.protocol import Client, KeyValueStore
@@ -28,7 +29,8 @@ class RendezvousStore:
         self.address = Rendezvous(host, port, secrets.token_hex(16))
         self._store = KeyValueStore()
         serving = accept_forever(listener, self._on_connection)
-        threading.Thread(target=asyncio.new_event_loop().run_until_complete, args=(serving,), daemon=True).start()
+        loop = uvloop.new_event_loop()  # most of a request's cost is the event loop's
+        threading.Thread(target=loop.run_until_complete, args=(serving,), daemon=True).start()
 
     async def _on_connection(self, connection: socket.socket) -> None:
         if not is_own_user(connection):

@@ -107,3 +107,10 @@ def test_garbage_ends_only_its_connection(garbage):
         client.sendall(garbage)
         assert is_closed(client)
     assert store.add("count", 1) == 1
+
+
+def test_keys_that_span_several_reads():
+    store = connect_store(RendezvousStore().address)
+    keys = [f"{index}{'k' * (index % 200)}" for index in range(3000)]
+    store.multi_set(keys, [key[::-1] for key in keys])
+    assert store.multi_get(keys) == [key[::-1].encode() for key in keys]
