@@ -527,6 +527,7 @@ class ElasticClient(ZmqEngineClient):
                 delivered.append(output)
         if unknown:  # left by a dead front end; the rank would compute them to completion
             self._abort_in_background(unknown, incarnation)
+        self.observer.on_delivered(delivered, now)
         return delivered
 
     def _deliver_slow_path(
