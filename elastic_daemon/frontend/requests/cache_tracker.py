@@ -42,8 +42,12 @@ class CacheTracker:
 
     def on_move(self, entry: LedgerEntry[Any], owner: int) -> None:
         """End an attempt, and remember where the next one can load its blocks."""
-        entry.cache.pool_nodes, entry.cache.is_restoring = self.find_pool_nodes(entry), False
+        self.on_owner_lost(entry)
         self.on_attempt_end(entry, owner)
+
+    def on_owner_lost(self, entry: LedgerEntry[Any]) -> None:
+        """The same for an owner whose prefix cache is gone with it."""
+        entry.cache.pool_nodes, entry.cache.is_restoring = self.find_pool_nodes(entry), False
 
     def on_eviction(self, entry: LedgerEntry[Any], owner: int) -> None:
         """End an attempt whose blocks the owner has evicted."""

@@ -185,10 +185,8 @@ class Ledger[R]:
         return entry
 
     def on_group_change(self) -> dict[str, float]:
-        """Take all requests off the fast path, so that their token gaps are measured, and return `last_token_times`."""
-        for entry in self._entries.values():
-            entry.fast_path = False
-        return self.last_token_times(self._entries)
+        """Return the `last_token_times` of all requests, from which their token gaps are measured."""
+        return {rid: entry.last_token_time for rid, entry in self._entries.items() if entry.output_token_ids}
 
     def last_token_times(self, request_ids: Iterable[str]) -> dict[str, float]:
         """Return when each of these requests last got a token, omitting those without tokens."""
@@ -201,16 +199,16 @@ class Ledger[R]:
         given_up = tuple(rid for rid, entry in orphans.items() if poison.record_death(entry))
         for entry in orphans.values():
             entry.moved_from = entry.owner
-            self._orphan(entry)
+            self.caches.on_owner_lost(entry)
+            self._release(entry)
         for request_id in given_up:
             self.remove(request_id)
             del orphans[request_id]
         for incarnation in gone:
             self.queues.on_rank_lost(incarnation)
-        kept = sum(1 for entry in self._entries.values() if entry.owner is not None)
         replayed = tuple(rid for rid, entry in orphans.items() if entry.output_token_ids)
         restarted = tuple(rid for rid, entry in orphans.items() if not entry.output_token_ids)
-        return MigrationSummary(kept, replayed, restarted, given_up)
+        return MigrationSummary(len(self.attempts), replayed, restarted, given_up)
 
     def withdraw(self, incarnation: int, keep_decoding: bool = False) -> tuple[str, ...]:
         """Orphan a live incarnation's requests, and return the attempt ids that it must abort.
@@ -239,6 +237,10 @@ class Ledger[R]:
             self.caches.on_eviction(entry, entry.owner)
         else:
             self.caches.on_move(entry, entry.owner)
+        self._release(entry)
+
+    def _release(self, entry: LedgerEntry[R]) -> None:
+        assert entry.owner is not None
         self._unassign(entry, entry.owner)
         entry.owner, entry.fast_path, entry.pinned = None, False, False
 

@@ -142,6 +142,6 @@ class Suspects:
         return room
 
     def _retract_crash(self, incarnation: int) -> None:
-        for suspicion in (entry.suspicion for entry in self._entries):
+        for suspicion in (entry.suspicion for entry in self._entries) if self._num_suspects else ():
             if suspicion.crashes and suspicion.last_crashed_owner == incarnation:
                 suspicion.crashes, suspicion.last_crashed_owner = suspicion.crashes - 1, None

@@ -15,7 +15,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
+from itertools import accumulate, filterfalse, pairwise
 
 MIN_STEP = 16
 """The resolution of the index in tokens, which is vLLM's default block size on GPUs."""
@@ -150,20 +150,32 @@ class PrefixMatch:
         return max(self.ranks_by_tokens)
 
 
+def _group_by_checkpoint(checkpoints: list[int], indexes: Mapping[int, PrefixIndex]) -> dict[int, list[int]]:
+    """Return the ranks by the position of their last checkpoint. An index that has a key also has its parents."""
+    backwards = checkpoints[:0:-1]
+
+    def find_depth(index: PrefixIndex) -> int:
+        return len(backwards) - bisect_left(backwards, True, key=index.keys.__contains__)
+
+    # Most ranks have what the first one has: nothing, or a system prompt. Only the others are searched.
+    depth, others = find_depth(next(iter(indexes.values()))), []
+    if depth:
+        last = checkpoints[depth]
+        others += [rank for rank, index in indexes.items() if last not in index.keys]
+    if depth < len(backwards):
+        following = checkpoints[depth + 1]
+        others += [rank for rank, index in indexes.items() if following in index.keys]
+    ranks_by_tokens = {_CHECKPOINTS[depth]: list(filterfalse(set(others).__contains__, indexes))}
+    for rank in others:
+        ranks_by_tokens.setdefault(_CHECKPOINTS[find_depth(indexes[rank])], []).append(rank)
+    return ranks_by_tokens
+
+
 def match_prefix(prefix: PrefixKeys, indexes: Mapping[int, PrefixIndex]) -> PrefixMatch:
     """Look a request up in each rank's index. Only the ranks with the most checkpoints are searched for a tail."""
     length = prefix.readable_tokens
     checkpoints = prefix.checkpoints(length)
-    backwards, ranks_by_tokens = checkpoints[:0:-1], dict[int, list[int]]()
-    depth = 0
-    for rank, index in indexes.items():  # an index that has a key also has its parents
-        keys = index.keys
-        is_same_depth = (not depth or checkpoints[depth] in keys) and (
-            depth == len(backwards) or checkpoints[depth + 1] not in keys
-        )
-        if not is_same_depth:  # most ranks have what the previous one has: nothing, or a system prompt
-            depth = len(backwards) - bisect_left(backwards, True, key=keys.__contains__)
-        ranks_by_tokens.setdefault(_CHECKPOINTS[depth], []).append(rank)
+    ranks_by_tokens = _group_by_checkpoint(checkpoints, indexes)
     start = max(ranks_by_tokens)
     depth = bisect_left(_CHECKPOINTS, start)
     key, step = checkpoints[depth], _STEPS[depth]

@@ -7,6 +7,7 @@ A cached prefix saves prefill for the whole group, so it outweighs some load. It
 rank, and when the prefix gets more requests than its ranks' share, as a system prompt does: copying it then pays off.
 """
 
+import heapq
 import math
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -268,11 +269,16 @@ def pick_rank(
     """
 
     def least_loaded(ranks: Sequence[int]) -> int:
-        """The rank with the fewest requests is the best unless it lacks capacity, so the others are rarely costed."""
-        _, _, first = min([((load := loads[r]).requests - load.blocked_requests, load.last_routed, r) for r in ranks])
-        if not any(loads[first].routing_cost(tokens, resumed, lora_id)[:-1]):
-            return first
-        return min([((load := loads[r]).routing_cost(tokens, resumed, lora_id), load.last_routed, r) for r in ranks])[2]
+        """Of the ranks with capacity, the one with the fewest requests is the best, so most are never costed."""
+        by_requests = [((load := loads[r]).requests - load.blocked_requests, load.last_routed, r) for r in ranks]
+        heapq.heapify(by_requests)
+        costs = []
+        while by_requests:
+            _, last_routed, rank = heapq.heappop(by_requests)
+            if not any((cost := loads[rank].routing_cost(tokens, resumed, lora_id))[:-1]):
+                return rank
+            costs.append((cost, last_routed, rank))
+        return min(costs)[2]
 
     finalists = {least_loaded(ranks): cached for cached, ranks in match.ranks_by_tokens.items()}
     if len(finalists) == 1:
