@@ -1,0 +1,1 @@
+"""The CPU time of one recovery, by the size of the group."""

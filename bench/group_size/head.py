@@ -1,0 +1,102 @@
+"""Starts a real head node without ranks of its own, for a model with DeepSeek-V3's number of experts."""
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.lib.ports import find_free_ports
+from bench.lib.servers import tail_log
+from elastic_daemon.checkpoint.file_identity import digest_identities, identify_files
+from elastic_daemon.controller.placement import slots_per_rank
+from elastic_daemon.errors import StartError
+from elastic_daemon.node.runtime.directory import STORE_FILE
+from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL
+from elastic_daemon.wire.tls import KEYGEN_COMMAND
+from elastic_daemon.wire.zygote_messages import ModelInfo
+from watchdog.system.linux import die_with_parent
+
+EXPERTS, RANKS_PER_NODE = 256, 8
+MODEL_NAME = "simulated"
+POLL_INTERVAL_S, EXIT_TIMEOUT_S = 0.1, 10.0
+
+
+@dataclass(frozen=True)
+class Head:
+    """`model` and `digest` are what a worker node must report to join."""
+
+    pid: int
+    url: str
+    runtime_dir: Path
+    log: Path
+    model: ModelInfo
+    digest: str
+
+
+@contextlib.asynccontextmanager
+async def start_head(ranks: int, losses: int, flags: Sequence[str]) -> AsyncIterator[Head]:
+    """Yield the head once worker nodes can connect. The expert slots are the fewest that survive `losses` ranks."""
+    with tempfile.TemporaryDirectory(prefix="elastic-") as name:
+        directory, port = Path(name), find_free_ports()
+        model, runtime_dir, log = _write_model(directory / "model"), directory / "run", directory / "head.log"
+        command = (
+            *(sys.executable, "-m", "elastic_daemon.cli", "serve", model, "--served-model-name", MODEL_NAME),
+            *(*BUNDLED_FLAGS, "--device", "cpu", "--host", "127.0.0.1", "--port", port),
+            *("--runtime-dir", runtime_dir, "--state-dir", directory / "state", "--gpu-probation", 0),
+            *("--hosts-listen", f"127.0.0.1:{find_free_ports()}", "--hosts-key", _write_key(directory)),
+            *("--local-ranks", 0, "--data-parallel-size", ranks, "--survive-losses", losses),
+            *("--kv-pool-size", "off"),  # as on GPUs
+            *("--api-server-count", 2, "--max-waiting", 1 << 20, *flags),
+        )
+        process = _spawn(list(map(str, command)), log)
+        try:
+            while not (runtime_dir / "control.sock").exists():
+                if process.poll() is not None:
+                    raise StartError("the head exited")
+                await asyncio.sleep(POLL_INTERVAL_S)
+            info = ModelInfo(MODEL_NAME, EXPERTS, slots_per_rank(EXPERTS, ranks, losses), valid_tp_sizes=(1,))
+            digest = digest_identities(identify_files(str(model)))
+            yield Head(process.pid, f"http://127.0.0.1:{port}", runtime_dir, log, info, digest)
+        except Exception as error:
+            if not (runtime_dir / "scratch" / STORE_FILE).exists():  # it has failed to start, and is about to log why
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(EXIT_TIMEOUT_S)
+            error.add_note(f"The head's log ends with:\n{tail_log(log)}")
+            raise
+        finally:
+            process.kill()  # its children die with it; a drain would wait for requests that never finish
+            process.wait()
+
+
+def _spawn(command: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
+    parent = os.getpid()
+    with log.open("wb") as output:
+        return subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            preexec_fn=lambda: die_with_parent(parent),  # noqa: PLW1509 (no other thread takes locks here)
+        )
+
+
+def _write_key(directory: Path) -> Path:
+    subprocess.run(KEYGEN_COMMAND, shell=True, cwd=directory, check=True, capture_output=True)
+    (key := directory / "hosts.pem").chmod(0o600)
+    return key
+
+
+def _write_model(directory: Path) -> Path:
+    """The head reads no weights, and learns the number of MoE layers from the ranks."""
+    shutil.copytree(BUNDLED_MODEL, directory)
+    config = json.loads((directory / "config.json").read_text())
+    (directory / "config.json").write_text(json.dumps(config | {"num_experts": EXPERTS}))
+    return directory
