@@ -15,6 +15,7 @@ import msgspec
 import zmq
 
 from bench.steady.clients import FIRST_TOKEN_ID
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.engine_ids import encode_zmq_identity
 
 MAX_MODEL_LEN = 2048
@@ -134,7 +135,7 @@ class _FakeEngine:
 
         match EngineCoreRequestType(frames[0]):
             case EngineCoreRequestType.ADD:
-                request = self._request_decoder.decode(frames[1:])
+                request = VLLM.from_wire_request(self._request_decoder.decode(frames[1:]))
                 self._tokens_left[request.request_id] = request.sampling_params.max_tokens
                 self._prompt_lengths[request.request_id] = len(request.prompt_token_ids)
             case EngineCoreRequestType.ABORT:

@@ -26,6 +26,7 @@ from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreReques
 from vllm.v1.request import Request
 
 from elastic_daemon import patches
+from elastic_daemon.vllm_compat.requests.packed_prompt import TOKENS_KEY, TokenArray, pop_extra_bytes, with_extra_bytes
 from elastic_daemon.vllm_compat.versions import V0_32, V0_36, base_version
 
 DEFAULT_GPU_MEMORY_UTILIZATION = 0.92
@@ -93,7 +94,26 @@ class Vllm032:
         output_processor.tracing_enabled &= output_processor.log_stats
 
     def to_wire_request(self, request: EngineCoreRequest) -> EngineCoreRequest:
-        """Convert a request to the form that the engine core decodes."""
+        """Convert a request to the form that the engine core decodes. It has a field only for a list of tokens."""
+        if not isinstance(tokens := request.prompt_token_ids, np.ndarray):
+            return request
+        sent = copy.copy(request)
+        if request.sampling_params is None or request.mm_features or request.prompt_embeds is not None:
+            sent.prompt_token_ids = tokens.tolist()
+        else:
+            sent.prompt_token_ids = None
+            sent.sampling_params = with_extra_bytes(request.sampling_params, TOKENS_KEY, tokens.tobytes())
+        return sent
+
+    def skip_offload_keys(self, status: Any, num_computed_tokens: int) -> None:
+        """Keep a lookup from making a key for each block that the request already has."""
+        for config, state in zip(status.config.kv_group_configs, status.group_states, strict=True):
+            state.offload_keys[:] = [b""] * (num_computed_tokens // config.tokens_per_chunk)
+
+    def from_wire_request(self, request: EngineCoreRequest) -> EngineCoreRequest:
+        """Complete a decoded request in place."""
+        if tokens := pop_extra_bytes(request.sampling_params, TOKENS_KEY):
+            request.prompt_token_ids = TokenArray("i", tokens)
         return request
 
     def output_subset_fields(self, subset: Sequence[EngineCoreOutput], step: EngineCoreOutputs) -> dict[str, Any]:
@@ -188,6 +208,9 @@ class Vllm036(Vllm032):
         sent = copy.copy(request)
         sent.prompt_token_ids = np.asarray(request.prompt_token_ids, dtype=np.int32)
         return sent
+
+    def skip_offload_keys(self, _status: Any, _num_computed_tokens: int) -> None:
+        pass  # Keys are made on demand.
 
     def clear_previous_step(self, _: Scheduler) -> None:
         pass

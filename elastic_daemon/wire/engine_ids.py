@@ -7,6 +7,8 @@ NON_FINITE_LOGITS = "non_finite_logits"
 """The stop reason of an attempt that a rank ended, with finish reason ERROR, because of NaN or infinite logits."""
 GRAMMAR_TOO_SLOW = "grammar_too_slow"
 """The stop reason of a request that a rank ended, with finish reason ERROR, because its grammar stalled a step."""
+PROMPT_HASHES_CALL_ID = -1
+"""Marks a utility output that no call has asked for: an attempt id, and the encoded block hashes of its prompt."""
 
 
 def retry_attempt_id(request_id: str, number: int) -> str:

@@ -50,6 +50,7 @@ from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, NO
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.multimodal import get_placeholder_token_ids
 from elastic_daemon.vllm_compat.kv_transfer.connectors import safe_lease_s, uses_remote_kv
+from elastic_daemon.vllm_compat.requests.packed_prompt import HASHES_KEY, pack_prompt, with_extra_bytes
 from elastic_daemon.vllm_compat.requests.request_group import get_group
 from elastic_daemon.vllm_compat.requests.resume_request import (
     get_rank_hint,
@@ -393,6 +394,7 @@ class ElasticClient(ZmqEngineClient):
             return await self._free_remote_blocks(request)
         if self._remote_prefill is not None:
             self._remote_prefill.validate(request)
+        request = pack_prompt(request)
         prefix = make_prefix_keys(request) if self.vllm_config.cache_config.enable_prefix_caching else None
         if (crashes := self._crash_memory.recall(lambda: digest_request(request), time.monotonic())) >= MAX_CRASHES:
             raise NotServedError(REPEATED_CULPRIT_REASON, HTTPStatus.UNPROCESSABLE_ENTITY)
@@ -479,6 +481,10 @@ class ElasticClient(ZmqEngineClient):
                 self._publish_paused_stats(owner)
         self._retry_orphans()
         return by_owner
+
+    def _on_prompt_hashes(self, attempt_id: str, hashes: bytes) -> None:
+        if (entry := self.ledger.attempts.get(attempt_id)) is not None:
+            entry.cache.prompt_hashes = hashes
 
     def _on_step_outputs(self, outputs: EngineCoreOutputs, incarnation: int, rank: int) -> None:
         if (stats := outputs.scheduler_stats) is not None:
@@ -631,6 +637,8 @@ def _build_attempt(entry: LedgerEntry[EngineCoreRequest]) -> EngineCoreRequest:
         request.sampling_params = with_admission_epoch(request.sampling_params, entry.admission_epoch)
     if request.sampling_params is not None and entry.output_token_ids:
         request.sampling_params = make_resume_params(request.sampling_params, entry.output_token_ids)
+    if request.sampling_params is not None and entry.cache.prompt_hashes:
+        request.sampling_params = with_extra_bytes(request.sampling_params, HASHES_KEY, entry.cache.prompt_hashes)
     if request.sampling_params is not None and entry.has_strike:
         request.sampling_params = without_cached_blocks(request.sampling_params)
     return request

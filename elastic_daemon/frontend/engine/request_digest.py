@@ -3,6 +3,7 @@
 import copy
 
 import msgspec
+import numpy as np
 from vllm.v1.engine import EngineCoreRequest
 from xxhash import xxh3_128
 
@@ -22,11 +23,9 @@ def digest_request(request: EngineCoreRequest) -> bytes:
         params.output_kind = None  # some clients repeat a failed stream without streaming
     media = [feature.identifier for feature in request.mm_features or ()]
     adapter = request.lora_request and request.lora_request.lora_name
-    digest = xxh3_128(
-        msgspec.msgpack.encode(
-            (request.prompt_token_ids, params, media, adapter, is_grouped), enc_hook=repr, order="sorted"
-        )
-    )
+    digest = xxh3_128(msgspec.msgpack.encode((params, media, adapter, is_grouped), enc_hook=repr, order="sorted"))
+    if request.prompt_token_ids is not None:  # a list or an array
+        digest.update(np.asarray(request.prompt_token_ids, np.int32).tobytes())
     if request.prompt_embeds is not None:
         digest.update(as_bytes(request.prompt_embeds).numpy().data)
     return digest.digest()

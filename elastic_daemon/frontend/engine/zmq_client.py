@@ -21,7 +21,7 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.requests.availability import NotServedError
-from elastic_daemon.wire.engine_ids import decode_zmq_identity, encode_zmq_identity, first_wave
+from elastic_daemon.wire.engine_ids import PROMPT_HASHES_CALL_ID, decode_zmq_identity, encode_zmq_identity, first_wave
 from elastic_daemon.wire.frontend_messages import Membership
 
 log = structlog.get_logger(__name__)
@@ -144,7 +144,8 @@ class ZmqEngineClient(BaseEngineClient):
         if rank is None:
             return  # a late message from a dead or fenced process
         if outputs.utility_output is not None:
-            call_id = outputs.utility_output.call_id
+            if (call_id := outputs.utility_output.call_id) == PROMPT_HASHES_CALL_ID:
+                return self._on_prompt_hashes(*outputs.utility_output.result.result)
             self._pending_utility_calls.get(incarnation, set()).discard(call_id)
             if call_id in self.utility_results:
                 _process_utility_output(outputs.utility_output, self.utility_results)
@@ -159,6 +160,9 @@ class ZmqEngineClient(BaseEngineClient):
 
     def _on_step_outputs(self, outputs: EngineCoreOutputs, incarnation: int, rank: int) -> None:
         """Handle a member's tokens or scheduler stats."""
+        raise NotImplementedError
+
+    def _on_prompt_hashes(self, attempt_id: str, hashes: bytes) -> None:
         raise NotImplementedError
 
     async def call_utility_async(self, method: str, *args: Any) -> Any:

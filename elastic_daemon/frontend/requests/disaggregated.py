@@ -90,7 +90,7 @@ class RemotePrefillGuard:
             return False
         if transfer.get("mrope_position_delta"):
             return True
-        prompt = request.prompt_token_ids or ()
+        prompt = () if request.prompt_token_ids is None else request.prompt_token_ids  # may be an array
         if self._placeholder_ids.isdisjoint(prompt):
             return False
         return any(

@@ -31,6 +31,7 @@ class CachedBlocks:
     num_cached_tokens: int = 0  # expected in the owner's prefix cache at the start of this attempt
     added_keys: Sequence[int] = ()  # the keys that this attempt added to the owner's prefix index
     pool_nodes: frozenset[str] = frozenset()  # the nodes whose KV pool has blocks from its earlier owners
+    prompt_hashes: bytes = b""  # from its first owner, for the next ones (`packed_prompt.py`)
     is_restoring: bool = False  # its owner is expected to load it from the KV pool, and has delivered no token yet
 
 

@@ -1,6 +1,6 @@
 """Hashes a request's blocks for the prefix cache, without pickling each block as vLLM does.
 
-After a loss, a survivor admits many long contexts at once, and holds the GIL for as long as it hashes them.
+A rank holds the GIL for as long as it hashes a new prompt, which delays the step of every rank.
 """
 
 import struct

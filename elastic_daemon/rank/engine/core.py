@@ -22,10 +22,18 @@ from vllm.config import VllmConfig
 from vllm.logging_utils.dump_input import dump_engine_exception
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType, FinishReason
+from vllm.v1.engine import (
+    EngineCoreOutput,
+    EngineCoreOutputs,
+    EngineCoreRequest,
+    EngineCoreRequestType,
+    FinishReason,
+    UtilityOutput,
+)
 from vllm.v1.engine.core import DPEngineCoreProc, EngineCore, EngineCoreProc
 from vllm.v1.engine.utils import EngineZmqAddresses
 from vllm.v1.request import Request, RequestStatus
+from vllm.v1.serial_utils import UtilityResult
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
@@ -58,13 +66,21 @@ from elastic_daemon.rank.loaded_checkpoint import get_loaded_files
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverExecutor, TPDriverWorker
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.telemetry.logs import bind_process_fields
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.devices import get_device_uuid
+from elastic_daemon.vllm_compat.kv_transfer.pool_config import has_shared_hashes
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, get_rank_plan
+from elastic_daemon.vllm_compat.requests.packed_prompt import (
+    MIN_LONG_TOKENS,
+    continue_known_hashes,
+    encode_hashes,
+    has_known_hashes,
+)
 from elastic_daemon.vllm_compat.requests.resume_request import restore_output_tokens
 from elastic_daemon.wire.codec import InvalidMessage
 from elastic_daemon.wire.control_client import ControlClient
-from elastic_daemon.wire.engine_ids import GRAMMAR_TOO_SLOW, encode_zmq_identity, first_wave
+from elastic_daemon.wire.engine_ids import GRAMMAR_TOO_SLOW, PROMPT_HASHES_CALL_ID, encode_zmq_identity, first_wave
 from elastic_daemon.wire.rank_messages import (
     Call,
     EngineHandshake,
@@ -166,6 +182,10 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._kv_pool = self.scheduler.connector
         if self.request_block_hasher and self.scheduler.connector is self._kv_pool and can_replace_hashes(config):
             self.request_block_hasher = make_block_hasher(self.scheduler.kv_cache_manager.block_pool.hash_block_size)
+        if self.request_block_hasher:
+            self.request_block_hasher = continue_known_hashes(self.request_block_hasher)
+        # With auxiliary outputs, vLLM salts each attempt.
+        self._shares_hashes = has_shared_hashes(config) and self.scheduler.aux_output_connector is None
         self.worker.stream_counters = counters
         self.worker.model_runner.expert_slots.on_progress = self.plan.on_progress
         if isinstance(self.worker, TPDriverWorker):
@@ -216,8 +236,15 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._start_seconds[name], self._phase_started_at = round(now - self._phase_started_at, 3), now
 
     def preprocess_add_request(self, request: EngineCoreRequest) -> tuple[Request, int]:
-        self._intake.admit(0 if request.prompt_token_ids is None else len(request.prompt_token_ids))  # may be an array
+        tokens = VLLM.from_wire_request(request).prompt_token_ids  # may be an array
+        unhashed = 0 if tokens is None or has_known_hashes(request.sampling_params) else len(tokens)
+        if unhashed:
+            self._intake.admit(unhashed)
         admitted, wave = super().preprocess_add_request(request)
+        if unhashed >= MIN_LONG_TOKENS and self._shares_hashes:
+            result = UtilityResult((admitted.request_id, encode_hashes(admitted)))
+            output = UtilityOutput(PROMPT_HASHES_CALL_ID, result=result)
+            self.output_queue.put_nowait((0, EngineCoreOutputs(utility_output=output)))
         restore_output_tokens(admitted)
         return admitted, wave
 

@@ -1,7 +1,8 @@
 """Limits how many context tokens a rank takes in between two steps.
 
-Each token of a new request is decoded, hashed and copied under the GIL, even if it needs no prefill. After a loss, the
-long contexts of a whole rank arrive at once, and would stall the running requests of every rank for as long.
+Each token of a new request is hashed under the GIL, even if it needs no prefill. When a gateway resumes the long
+contexts of another daemon, many arrive at once, and would stall the running requests of every rank for as long.
+Requests that move within the daemon bring their hashes, and do not count.
 """
 
 import threading

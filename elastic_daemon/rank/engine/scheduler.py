@@ -364,9 +364,11 @@ class ElasticScheduler(FairScheduler):
         self._resuming_after_abort = True
         self._roll_back_kv_loads()
         self._discard_remote_loads(aborted)
+        blocks = self.kv_cache_manager.block_pool.blocks
+        shared = unwritten | {block_id for block_id in aborted if blocks[block_id].ref_cnt > 1}
         while self.running:
             request = self.running.pop()
-            if self._can_keep_blocks(request, unwritten, aborted):
+            if self._can_keep_blocks(request, unwritten, shared):
                 self._roll_back_request(request)
             else:
                 self._preempt_for_recompute(request)
@@ -425,13 +427,13 @@ class ElasticScheduler(FairScheduler):
         if self._limits_prefills:
             self._recomputing_req_ids.add(request.request_id)
 
-    def _can_keep_blocks(self, request: Request, unwritten: set[int], aborted: set[int]) -> bool:
+    def _can_keep_blocks(self, request: Request, unwritten: set[int], shared: set[int]) -> bool:
         """Return True if a request's blocks are valid up to its last completed step, and suffice to continue it.
 
         They do not if an aborted step may have changed a recurrent state, or should have copied or zeroed a block
-        (`unwritten`), or if the request's prompt logprobs are still in the worker, which drops them. `aborted` has all
-        blocks that aborted steps write: the prefix cache offers those as computed to requests that start in the same
-        or the next step.
+        (`unwritten`), or if the request's prompt logprobs are still in the worker, which drops them. `shared` has the
+        blocks that aborted steps write for one request and another may hold: the prefix cache offers those as computed
+        to requests that start in the same or the next step. Usually there is none, and no context is scanned.
         """
         return (
             request.num_computed_tokens > request.num_in_flight_tokens
@@ -441,7 +443,8 @@ class ElasticScheduler(FairScheduler):
             and (request.num_output_tokens > 0 or not wants_prompt_logprobs(request.sampling_params))
             and all(type(manager) in APPEND_ONLY_MANAGERS for manager in self._block_managers)
             and all(
-                aborted.isdisjoint(map(_get_block_id, full)) and unwritten.isdisjoint(map(_get_block_id, rest))
+                (not shared or shared.isdisjoint(map(_get_block_id, full)))
+                and unwritten.isdisjoint(map(_get_block_id, rest))
                 for full, rest in self._split_at_completed(request)
             )
         )

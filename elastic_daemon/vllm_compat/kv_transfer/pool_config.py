@@ -24,6 +24,14 @@ SHARED_HASH_PREFIX: Final = "sha256"
 """vLLM seeds its other block hashes randomly in each process, unless PYTHONHASHSEED is set."""
 
 
+def has_shared_hashes(config: VllmConfig) -> bool:
+    """Return whether all ranks compute the same hash for a block."""
+    return (
+        bool(config.cache_config.prefix_caching_hash_algo.startswith(SHARED_HASH_PREFIX))
+        or "PYTHONHASHSEED" in os.environ
+    )
+
+
 def find_pool_refusal(config: VllmConfig) -> str:
     """Return why this configuration runs without the pool, or an empty string."""
     model, cache, transfer = config.model_config, config.cache_config, config.kv_transfer_config
@@ -32,8 +40,8 @@ def find_pool_refusal(config: VllmConfig) -> str:
         "the model has recurrent layers": model.is_hybrid or model.is_attention_free or model.has_inner_state,
         "the model is not a decoder that generates text": model.is_encoder_decoder or model.runner_type != "generate",
         "a rank can have only one KV connector, and it has NixlConnector": uses_remote_kv(transfer),
-        f"--prefix-caching-hash-algo {algorithm} gives each rank other hashes, unless PYTHONHASHSEED is set": not (
-            algorithm.startswith(SHARED_HASH_PREFIX) or "PYTHONHASHSEED" in os.environ
+        f"--prefix-caching-hash-algo {algorithm} gives each rank other hashes, unless PYTHONHASHSEED is set": (
+            not has_shared_hashes(config)
         ),
         "--prefix-match-unit is not tested with it": cache.prefix_match_unit is not None,
         "returning routed experts needs every token to be computed on the rank": config.aux_output_config.enabled,

@@ -109,6 +109,7 @@ class PoolConnector(ElasticOffloadingConnector):
         if request.request_id not in self._looked_up:
             self._looked_up.add(request.request_id)
             super().on_new_request(request)
+        VLLM.skip_offload_keys(self.scheduler._req_status[request.request_id], num_computed_tokens)
         VLLM.allow_kv_load_retry(request)  # retries end, because each failure discards a block
         if not self._pool_is_current:
             self._pool_is_current = True

@@ -1,6 +1,7 @@
 """Stores the blocks of running requests in the KV pool, as soon as the steps that filled them have completed."""
 
 import sys
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -8,6 +9,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from vllm.v1.core.kv_cache_manager import KVCacheManager
+from vllm.v1.core.kv_cache_utils import KVCacheBlock
 from vllm.v1.kv_offload.base import make_offload_key
 from vllm.v1.request import Request, RequestStatus
 
@@ -18,6 +20,10 @@ from elastic_daemon.vllm_compat.kv_transfer.provenance import Provenance
 BLOCKS_PER_BATCH: Final = 64
 """Bounds the work that a request spends on finding out that the segment is still full."""
 
+CATCH_UP_BLOCKS: Final = 512
+"""How many blocks a step stores besides its own. A request that starts from a cache has a whole context to store, and
+after a loss many do at once: in a single step, that would pause all clients for as long as their contexts are."""
+
 
 @dataclass(slots=True)
 class Progress:
@@ -26,6 +32,15 @@ class Progress:
     """The number of computed tokens at which there is something to store."""
     stored_tokens: int = 0
     last_key: bytes | None = None
+
+
+class Due(NamedTuple):
+    """A step computes `new` tokens of a request, up to `end`."""
+
+    progress: Progress
+    new: int
+    end: int
+    preemptions: int
 
 
 class Batch(NamedTuple):
@@ -53,7 +68,7 @@ class BlockSaver:
         self._min_tokens = max(min_tokens, self._block_size)
         self.provenance = Provenance()  # the scheduler replaces this
         self._progress: dict[str, Progress] = {}
-        self._due: deque[list[tuple[Progress, int, int]]] = deque()  # per step in flight, oldest first
+        self._due: deque[list[Due]] = deque()  # per step in flight, oldest first
 
     def add(self, request: Request) -> None:
         self._progress[request.request_id] = Progress(request, self._min_tokens)
@@ -79,13 +94,14 @@ class BlockSaver:
             if (progress := self._progress.get(req_id)) is not None:
                 request = progress.request
                 if (end := request.num_computed_tokens + count) >= progress.due_at:
-                    due.append((progress, end, request.num_preemptions))
+                    due.append(Due(progress, count, end, request.num_preemptions))
         self._due.append(due)
 
     def count_due_blocks(self) -> int:
         """Return how many blocks the oldest step in flight leaves to be stored."""
-        tokens = sum(end - progress.stored_tokens for progress, end, _ in self._due[0])
-        return tokens // self._block_size * len(self._groups)
+        missing = sum(due.end - due.progress.stored_tokens for due in self._due[0]) // self._block_size
+        own = sum(due.new // self._block_size + 1 for due in self._due[0])
+        return min(missing, own + CATCH_UP_BLOCKS) * len(self._groups)
 
     def on_steps_aborted(self) -> None:
         self._due.clear()
@@ -103,8 +119,9 @@ class BlockSaver:
             pending = [item for item, batch in zip(pending, batches, strict=True) if self._advance(item[0], batch)]
 
     def _take_due(self) -> Iterator[tuple[Progress, int]]:
-        """Yield each request for which the oldest step in flight has filled a block, and its tokens in full blocks."""
-        for progress, end, preemptions in self._due.popleft():
+        """Yield each request with blocks to store after the oldest step in flight, and up to which token."""
+        catch_up = CATCH_UP_BLOCKS * self._block_size
+        for progress, new, end, preemptions in self._due.popleft():
             request = progress.request
             # After a preemption, the request's blocks are others, which a later step may still have to write.
             if request.status == RequestStatus.RUNNING and request.num_preemptions == preemptions:
@@ -112,8 +129,19 @@ class BlockSaver:
                 tokens = min(end, len(request.block_hashes) * self._tokens_per_hash)
                 if tokens >= progress.due_at:
                     tokens -= tokens % self._block_size
-                    progress.due_at = tokens + self._block_size
-                    yield progress, tokens
+                    self._skip_dropped_blocks(progress, tokens)
+                    earlier = max(0, end - new - progress.stored_tokens) // self._block_size * self._block_size
+                    postponed = max(0, earlier - catch_up)
+                    catch_up -= earlier - postponed
+                    progress.due_at = max(tokens, self._min_tokens + 1) if postponed else tokens + self._block_size
+                    yield progress, tokens - postponed
+
+    def _skip_dropped_blocks(self, progress: Progress, tokens: int) -> None:
+        """Start after the blocks that have left the sliding windows of all cache groups."""
+        if not progress.stored_tokens:
+            tables: Sequence[Any] = self._cache.get_blocks(progress.request.request_id).blocks
+            starts = (_count_leading_nulls(tables[group.group_idx]) * group.tokens_per_block for group in self._groups)
+            progress.stored_tokens = min(tokens, *starts)
 
     def _reserve(self, progress: Progress, tokens: int) -> Batch:
         """Reserve slots for the blocks that follow a request's stored prefix."""
@@ -155,3 +183,7 @@ class BlockSaver:
 
     def _is_stored(self, key: bytes) -> bool:
         return (location := self._pool.find(key)) is not None and location.segment == self._segment
+
+
+def _count_leading_nulls(blocks: Sequence[KVCacheBlock]) -> int:
+    return bisect_left(blocks, True, key=lambda block: not block.is_null) if blocks[0].is_null else 0

@@ -20,6 +20,7 @@ from vllm.v1.metrics.stats import SchedulerStats
 from vllm.v1.outputs import LogprobsLists
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.engine_ids import encode_zmq_identity
 from tests.contract.rank.installed import has
@@ -52,8 +53,9 @@ class FakeEngine:
     async def next(self) -> tuple[EngineCoreRequestType, Any]:
         kind, *frames = await asyncio.wait_for(self._input.recv_multipart(copy=False), TIMEOUT_S)
         type_ = EngineCoreRequestType(bytes(kind.buffer))
-        decoder = self._requests if type_ is EngineCoreRequestType.ADD else self._messages
-        return type_, decoder.decode(frames)
+        if type_ is EngineCoreRequestType.ADD:
+            return type_, VLLM.from_wire_request(self._requests.decode(frames))
+        return type_, self._messages.decode(frames)
 
     async def added(self) -> EngineCoreRequest:
         kind, request = await self.next()

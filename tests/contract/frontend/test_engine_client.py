@@ -8,7 +8,7 @@ import pytest
 import torch
 import zmq.asyncio
 from vllm.lora.request import LoRARequest
-from vllm.v1.engine import EngineCoreEvent, EngineCoreEventType, EngineCoreOutput, EngineCoreRequest
+from vllm.v1.engine import EngineCoreEvent, EngineCoreEventType, EngineCoreOutput, EngineCoreRequest, UtilityOutput
 from vllm.v1.metrics.stats import (
     KV_FETCH_COMPLETED_WAITING,
     KV_FETCH_IN_PROGRESS,
@@ -17,11 +17,13 @@ from vllm.v1.metrics.stats import (
     SchedulerStats,
 )
 from vllm.v1.outputs import LogprobsTensors
+from vllm.v1.serial_utils import UtilityResult
 
 from elastic_daemon.frontend.engine.failover_client import MembershipResult
 from elastic_daemon.frontend.requests.ledger import MigrationSummary
 from elastic_daemon.frontend.requests.poison import MAX_DEATHS
 from elastic_daemon.frontend.requests.rebalance import MAX_MOVES_PER_PASS
+from elastic_daemon.vllm_compat.requests.packed_prompt import HASHES_KEY, MIN_LONG_TOKENS
 from elastic_daemon.vllm_compat.requests.resume_request import (
     ADMISSION_KEY,
     RESUME_KEY,
@@ -29,6 +31,7 @@ from elastic_daemon.vllm_compat.requests.resume_request import (
     with_rank_hint,
 )
 from elastic_daemon.vllm_compat.versions import V0_36
+from elastic_daemon.wire.engine_ids import PROMPT_HASHES_CALL_ID
 from elastic_daemon.wire.frontend_messages import Membership
 from tests.contract.frontend.engine_client_harness import RANKS, A, B, C, Harness, make_ready_response
 from tests.contract.frontend.fake_engines import TIMEOUT_S, request
@@ -256,6 +259,22 @@ async def test_ready_messages_are_consumed(harness):
         while harness.client.input_socket.get(zmq.EVENTS) & zmq.POLLIN:
             await harness.engines[A].send_tokens("r", 7)
             await harness.delivered()
+
+
+async def test_a_long_prompt_moves_with_the_hashes_of_its_first_rank(harness: Harness) -> None:
+    harness.connect(A, B)
+    await harness.serve(RANKS)
+    original = request("r")
+    original.prompt_token_ids = prompt = list(range(MIN_LONG_TOKENS))
+    await harness.client.add_request_async(original)
+    assert prompt_of(await harness.engines[A].added()) == prompt and original.prompt_token_ids is prompt
+    result = UtilityResult(("r", b"hashes"))
+    await harness.engines[A]._send_step(utility_output=UtilityOutput(PROMPT_HASHES_CALL_ID, result=result))
+    await harness.engines[A].send_tokens("r", 7)
+    await harness.delivered()
+    await harness.serve(RANKS, frozenset({A}))
+    moved = await harness.engines[B].added()
+    assert prompt_of(moved) == prompt and moved.sampling_params.extra_args[HASHES_KEY] == b"hashes"
 
 
 async def test_fast_path_tokens_are_replayed(harness: Harness) -> None:

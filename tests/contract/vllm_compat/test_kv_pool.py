@@ -207,6 +207,20 @@ def test_a_step_writes_the_blocks_of_all_requests_together(shared, batch, writes
     assert [survivor.take_over(first, name) for name in "abc"] == [1, 1, 1]
 
 
+@pytest.mark.parametrize("window", [None, 40])
+def test_a_context_from_a_cache_is_stored_over_several_steps(window, rank, monkeypatch):
+    first, second, third = (rank(window=window) for _ in range(3))
+    first.ask_for("a", PROMPT, 100)
+    first.run(21)
+    monkeypatch.setattr(pool_saver, "CATCH_UP_BLOCKS", 1)
+    sizes = record_writes(second)
+    second.ask_for("a~1", list(first.requests["a"].all_token_ids), 50)
+    second.run(20)
+    assert len(sizes) > 2 and max(sizes) <= 2 * len(second.scheduler.kv_cache_config.kv_cache_groups)
+    first.path.unlink()
+    assert third.take_over(second, "a~1") <= BLOCK
+
+
 def test_large_copies_extend_the_allowance_of_the_watchdog(lost, rank, monkeypatch):
     monkeypatch.setattr(reporter, "MIN_KV_COPY_BYTES_PER_S", page_bytes(attention(BLOCK)))  # a block per second
     survivor, steps = rank(), reporter.StepTracker(reporter.NullHeartbeatPage())

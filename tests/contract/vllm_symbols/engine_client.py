@@ -81,6 +81,8 @@ ENGINE_CLIENT = (
         attributes=("ctx", "engine_dead", "input_socket", "output_queue_task", "output_socket"),
     ),
     ReliedOn(f"{_CLIENT}._process_utility_output", "resolves a call", ("output", "utility_results")),
+    ReliedOn("vllm.v1.engine.UtilityOutput", "carries a prompt's block hashes", attributes=("call_id", "result")),
+    ReliedOn("vllm.v1.serial_utils.UtilityResult", "wraps those hashes", attributes=("result",)),
     *stats_renamed(
         ReliedOn(
             f"{_CLIENT}.EngineCoreClient.make_async_mp_client",
