@@ -152,6 +152,7 @@ BENCH_SMOKE_ARGS = {
     "bench.long_contexts": ("--help",),
     "bench.kv_pool": ("--help",),
     "bench.routing": ("--help",),
+    "bench.group_size": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # writes gigabytes
     "bench.gpu.paths": ("--help",),  # needs a GPU
