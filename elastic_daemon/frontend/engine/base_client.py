@@ -116,7 +116,7 @@ class BaseEngineClient(AsyncMPClient):
         if is_in_http_request():  # otherwise, an API server has set the group
             set_group(request.sampling_params, get_current_request().group)
         try:
-            await wait_for_time_slice(0 if request.prompt_token_ids is None else len(request.prompt_token_ids))
+            await wait_for_time_slice()
             await self._add_request(request)
         except BaseException:
             self.on_add_failed(request.request_id)

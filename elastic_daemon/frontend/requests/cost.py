@@ -48,9 +48,6 @@ PARAMETER_FACTOR = 3
 TIME_SLICE_S = 0.02
 """Short, because another client's request needs about 20 iterations of the event loop to get its first token."""
 
-TOKENS_PER_S, BURST_S = 1_000_000, 0.1
-"""How fast a request may submit prompt tokens: more slowly than a rank takes them in, or others would queue behind."""
-
 
 def estimate_bytes(value: Any, factor: int = 1) -> int:
     """Estimate the memory of one copy of a JSON value. `factor` applies to all but its characters."""
@@ -128,7 +125,6 @@ class RequestBudget:
         self._postponement: contextlib.ExitStack | None = None
         self._slice_end: float | None = None
         self._next_slice = asyncio.Event()
-        self._tokens_due_at = 0.0
 
     @property
     def is_large(self) -> bool:
@@ -162,13 +158,6 @@ class RequestBudget:
     def refund(self, size: int) -> None:
         self._held_bytes -= size
 
-    def reserve_tokens(self, tokens: int) -> float:
-        """Return how long a sequence with this many prompt tokens must wait for the request's earlier ones."""
-        now = self._clock()
-        start = max(self._tokens_due_at, now - BURST_S)
-        self._tokens_due_at = start + tokens / TOKENS_PER_S
-        return max(start - now, 0.0)
-
     async def wait_for_time_slice(self) -> None:
         """Wait until the request has time left in the event loop's current iteration. Each prompt has its own task."""
         while self._slice_end is not None and self._clock() >= self._slice_end:
@@ -193,9 +182,7 @@ class RequestBudget:
 CURRENT_BUDGET: ContextVar[RequestBudget | None] = ContextVar("request_budget", default=None)
 
 
-async def wait_for_time_slice(prompt_tokens: int = 0) -> None:
-    """Let other clients run if the current HTTP request has used up its time slice, or submits tokens too fast."""
+async def wait_for_time_slice() -> None:
+    """Let other clients run if the current HTTP request has used up its time slice."""
     if (budget := CURRENT_BUDGET.get()) is not None and budget.is_metered:
-        if prompt_tokens and (delay_s := budget.reserve_tokens(prompt_tokens)):
-            await asyncio.sleep(delay_s)
         await budget.wait_for_time_slice()
