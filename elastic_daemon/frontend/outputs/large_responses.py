@@ -27,6 +27,7 @@ from elastic_daemon.frontend.requests.cost import (
     MODEL_LOGPROB_BYTES,
     TOKEN_BYTES,
     RequestBudget,
+    wait_for_time_slice,
 )
 
 Method = Callable[..., Any]
@@ -55,6 +56,18 @@ def offload_large_responses(state: State) -> None:
         responses_full_generator=_offload_response,
         responses_stream_generator=_offload_response_stream,
     )
+    for serving in (state.openai_serving_completion, state.openai_serving_chat_batch):
+        patches.wrap("frontend.sliced_prompt_lists", serving, _get_trace_headers=_in_time_slice)
+
+
+def _in_time_slice(method: Method) -> Method:
+    """For the only coroutine that a route awaits in its loop over the prompts."""
+
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        await wait_for_time_slice()
+        return await method(*args, **kwargs)
+
+    return call
 
 
 async def _build(budget: RequestBudget, make_response: Callable[[], Any], field: str, **options: Any) -> Any:

@@ -15,6 +15,7 @@ from vllm.v1.engine import EngineCoreRequest
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.middleware.key_isolation import get_cache_salt
+from elastic_daemon.patches import sampling_params
 from elastic_daemon.vllm_compat.requests.tensor_checks import find_invalid_value
 
 MAX_ALLOWED_TOKEN_IDS, MAX_LOGIT_BIAS_TOKENS, MAX_STOP_TOKEN_IDS = 1024, 1024, 128
@@ -84,6 +85,7 @@ def install_request_checks(processor: Any, checks: Sequence[Callable[[SamplingPa
             request.request_id += f"-{random_uuid():.8}"
 
     patches.apply("frontend.request_checks", processor, assign_request_id=assign_request_id)
+    sampling_params.install()
 
 
 def validate_transfer_params(params: SamplingParams) -> None:

@@ -29,6 +29,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from elastic_daemon.controller.placement import EMPTY, IntArray, Load, Placement, SlotLoad, initial
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.node.expert_copies.files import HostCopies
+from elastic_daemon.patches import sampling_params
 from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.cuda_graphs.static_outputs import StaticMoEOutputs
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections, EpochGroups
@@ -218,6 +219,7 @@ class ElasticWorker:
 
     def load_model(self, *args: Any, **kwargs: Any) -> None:
         """Load the model. If the kernels need a smaller group than planned, load for that size and then scale up."""
+        sampling_params.install()  # for the engine core, which shares this process and decodes the requests
         enable_info_logging(get_requested_loggers(self.vllm_config))
         plan, parallel = get_rank_plan(self.vllm_config), self.parallel_config
         load = partial(super().load_model, *args, **kwargs)  # type: ignore[misc]  # mixin

@@ -180,3 +180,20 @@ async def test_request_is_aborted_when_its_client_leaves(app, thread_jobs, strea
     await app.post(CHAT, content, disconnect=app.client.has_work)
     await asyncio.wait_for(app.client.aborted.wait(), 30)
     assert not app.client.running and not app.llm.output_processor.request_states
+
+
+@pytest.mark.parametrize(
+    ("path", "content"), [(COMPLETIONS, {"prompt": ["add"] * 3}), (f"{CHAT}/batch", {"messages": [MESSAGES] * 3})]
+)
+async def test_event_loop_runs_between_the_prompts_of_a_list(app, monkeypatch, path, content):
+    loop, generate, calls = asyncio.get_running_loop(), app.llm.generate, []
+
+    def record(*args, **kwargs):
+        calls.append("prompt")
+        loop.call_soon(calls.append, "other client")
+        return generate(*args, **kwargs)
+
+    monkeypatch.setattr(cost, "TIME_SLICE_S", 0)
+    monkeypatch.setattr(app.llm, "generate", record)
+    assert (await app.post(path, {**content, "max_tokens": 1}))[0] == 200
+    assert calls == ["prompt", "other client"] * 3
