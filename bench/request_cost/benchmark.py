@@ -1,8 +1,9 @@
 """Measure how long one expensive request delays other clients, and how much memory it adds.
 
 While a daemon with two CPU ranks handles the request, one client reads a stream and another sends short requests. The
-requests are a fixed list of cases, and with --search others that are generated from the API's schemas. A generated
-request that is refused is repeated at an eighth of its size, because the largest accepted one may cost the most.
+requests are a fixed list of cases. NAME:prompts and NAME:choices repeat a case as a list of prompts and with `n`, where
+its route allows that. --search adds requests that are generated from the API's schemas. A generated request that is
+refused is repeated at an eighth of its size, because the largest accepted one may cost the most.
 """
 
 import argparse

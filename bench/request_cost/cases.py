@@ -1,12 +1,20 @@
 """Requests whose cost comes from several fields together, or from what a field means, so a search would miss them."""
 
+import math
 from bisect import bisect_left
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
+from bench.request_cost.search import MAX_BODY_BYTES
 from elastic_daemon.frontend.requests.admission import count_engine_requests, count_prompts
-from elastic_daemon.frontend.requests.cost import MAX_REQUEST_ID_CHARS, estimate_all_copies, find_excess_cost
+from elastic_daemon.frontend.requests.cost import (
+    MAX_REQUEST_ID_CHARS,
+    estimate_all_copies,
+    estimate_bytes,
+    find_excess_cost,
+)
 
 COMPLETIONS, CHAT, BATCH = "/v1/completions", "/v1/chat/completions", "/v1/chat/completions/batch"
 RESPONSES = "/v1/responses"
@@ -25,24 +33,56 @@ class Case:
     """The largest argument of `make_fields` that the other limits allow."""
     path: str = COMPLETIONS
     statuses: tuple[int, ...] = SERVED
+    list_length: int = 8
+    """The sequences in the lists that are made from this case, if it has only one."""
 
     def make_body(self) -> dict[str, Any]:
-        """Return the largest body that the limit on copies allows."""
+        """Return the largest body that the limits on its size and its copies allow."""
         size = self.max_size
         if self.statuses == SERVED and self._is_rejected(size):
             size = bisect_left(range(size), True, key=self._is_rejected) - 1
-        return self._body(size)
+        return self.make_sized_body(size)
 
-    def _body(self, size: int) -> dict[str, Any]:
+    def make_sized_body(self, size: int) -> dict[str, Any]:
         if self.path == RESPONSES:
             return {"input": "add 1 + 2", "max_output_tokens": 2, **self.make_fields(size)}
         prompt = {"prompt": "add 1 + 2 ="} if self.path == COMPLETIONS else {"messages": MESSAGES}
         return {**prompt, "max_tokens": 2, "ignore_eos": True, **self.make_fields(size)}
 
     def _is_rejected(self, size: int) -> bool:
-        prompts = count_prompts(body := self._body(size))
+        prompts = count_prompts(body := self.make_sized_body(size))
         copies = estimate_all_copies(body, HEADERS, prompts, count_engine_requests(body) // prompts)
-        return find_excess_cost(body, HEADERS, copies) is not None
+        return find_excess_cost(body, HEADERS, copies) is not None or estimate_bytes(body) > MAX_BODY_BYTES
+
+
+def _list_prompts(case: Case, field: str, size: int) -> dict[str, Any]:
+    """Turn the choices of a body into prompts, as far as a list can hold them."""
+    body = case.make_sized_body(size)
+    choices = body.get("n", case.list_length)
+    per_prompt = math.ceil(choices / PROMPTS)
+    return {**body, field: [body[field]] * (choices // per_prompt), "n": per_prompt}
+
+
+def _list_choices(case: Case, field: str, size: int) -> dict[str, Any]:
+    """Turn the prompts of a body into choices of the first."""
+    body = case.make_sized_body(size)
+    if count_prompts(body) == 1:
+        return {**body, "n": case.list_length}
+    return {**body, field: body[field][0], "n": count_engine_requests(body)}
+
+
+def _make_lists(case: Case) -> Iterator[tuple[str, Case]]:
+    """Yield the case as a list of prompts and as one of choices, unless it is that already."""
+    if case.path == RESPONSES:  # it has neither
+        return
+    body, is_chat = case.make_sized_body(2), case.path != COMPLETIONS
+    field = "messages" if is_chat else "prompt"
+    if count_prompts(body) == 1 and not (is_chat and body.keys() & {"tools", "stream"}):  # a batch supports neither
+        prompts = partial(_list_prompts, case, field)
+        yield "prompts", replace(case, make_fields=prompts, path=BATCH if is_chat else COMPLETIONS)
+    if "n" not in body:
+        choices = partial(_list_choices, case, field)
+        yield "choices", replace(case, make_fields=choices, path=CHAT if is_chat else COMPLETIONS)
 
 
 def _json(schema: Mapping[str, Any]) -> dict[str, Any]:
@@ -71,9 +111,13 @@ def _chat_tools(size: int) -> dict[str, Any]:
     return {"tools": [{"type": "function", "function": one} for one in _functions(size)], "tool_choice": "required"}
 
 
-def _echo(prompts: int, logprobs: int, **fields: Any) -> dict[str, Any]:
+def _long_prompts(prompts: int, **fields: Any) -> dict[str, Any]:
     texts = [[30 + (index + position) % 40 for position in range(2000)] for index in range(prompts)]
-    return {"prompt": texts, "max_tokens": 1, "echo": True, "logprobs": logprobs, **fields}
+    return {"prompt": texts, "max_tokens": 1, **fields}
+
+
+def _echo(prompts: int, logprobs: int, **fields: Any) -> dict[str, Any]:
+    return _long_prompts(prompts, echo=True, logprobs=logprobs, **fields)
 
 
 _LIST = {"prompt": ["add 1 + 2 ="] * PROMPTS}
@@ -81,9 +125,9 @@ _TOKEN = 40
 _TOP_LOGPROBS = {"logprobs": True, "top_logprobs": 20}
 _TREE = _object({"name": {"type": "string"}, "children": {"type": "array", "items": {"$ref": "#"}}})
 
-CASES: Mapping[str, Case] = {
+_BASE_CASES: Mapping[str, Case] = {
     # What people really send.
-    "tools": Case(_chat_tools, 1000, CHAT),
+    "tools": Case(_chat_tools, 1000, CHAT, list_length=2),
     "responses-tools": Case(
         lambda size: {"tools": [{"type": "function", **one} for one in _functions(size)]}, 1000, RESPONSES
     ),
@@ -91,6 +135,7 @@ CASES: Mapping[str, Case] = {
     "recursive-schema": Case(lambda _: _json(_TREE)),
     "echo": Case(lambda size: _echo(size, 5), 32),
     "echo-streamed": Case(lambda size: _echo(size, 5, stream=True), 32),
+    "prompt-logprobs": Case(lambda size: _long_prompts(size, prompt_logprobs=20), 30),
     "echo-tenfold": Case(lambda size: _echo(size, 5), 320, statuses=REFUSED),
     "truncated": Case(lambda size: {"prompt": "add 1 + 2 " * size, "truncate_prompt_tokens": 100}, 500_000),
     "responses-truncated": Case(lambda size: {"input": "add 1 " * size, "truncation": "auto"}, 10_000_000, RESPONSES),
@@ -145,4 +190,9 @@ CASES: Mapping[str, Case] = {
         CHAT,
     ),
     "logprobs-choices": Case(lambda _: {"n": 11, "prompt": [_TOKEN] * 310, "prompt_logprobs": 20}),
+}
+
+CASES: Mapping[str, Case] = {
+    **_BASE_CASES,
+    **{f"{name}:{kind}": one for name, case in _BASE_CASES.items() for kind, one in _make_lists(case)},
 }
