@@ -89,11 +89,11 @@ class TokenArray(array[int]):
     def __radd__(self, other: Iterable[int]) -> list[int]:
         return [*other, *self]
 
-    def __iadd__(self, other: Iterable[int]) -> Self:  # type: ignore[override]
+    def __iadd__(self, other: Iterable[int]) -> Self:
         self.extend(other)
         return self
 
     def copy(self) -> Self:
         return type(self)("i", self)
 
-    __hash__ = None  # type: ignore[assignment]
+    __hash__ = None
