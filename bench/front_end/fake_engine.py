@@ -15,7 +15,6 @@ import msgspec
 import zmq
 
 from bench.steady.clients import FIRST_TOKEN_ID
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.engine_ids import encode_zmq_identity
 
 MAX_MODEL_LEN = 2048
@@ -107,8 +106,11 @@ class _FakeEngine:
         from vllm.v1.engine import EngineCoreRequest
         from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
+        from elastic_daemon.vllm_compat.by_version import VLLM
+
         self._config = config
         self._encoder = MsgpackEncoder()
+        self._from_wire = VLLM.from_wire_request
         self._request_decoder, self._generic_decoder = MsgpackDecoder(EngineCoreRequest), MsgpackDecoder()
         self.input, self._output = context.socket(zmq.DEALER), context.socket(zmq.PUSH)
         self.input.identity = encode_zmq_identity(config.incarnation)
@@ -135,7 +137,7 @@ class _FakeEngine:
 
         match EngineCoreRequestType(frames[0]):
             case EngineCoreRequestType.ADD:
-                request = VLLM.from_wire_request(self._request_decoder.decode(frames[1:]))
+                request = self._from_wire(self._request_decoder.decode(frames[1:]))
                 self._tokens_left[request.request_id] = request.sampling_params.max_tokens
                 self._prompt_lengths[request.request_id] = len(request.prompt_token_ids)
             case EngineCoreRequestType.ABORT:

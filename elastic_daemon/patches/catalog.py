@@ -503,7 +503,7 @@ _PATCHES = (
 
     Patch("http.direct_routes", "fastapi.routing:APIRoute().app",
           "vLLM's routes would parse the JSON body again, and resolve their parameters for every request.",
-          test="contract/frontend/test_direct_routes.py", remove_when="the route class of vLLM's routers can be chosen"),
+          test="contract/frontend/test_direct_routes.py", remove_when="vLLM lets us choose the class of its routes"),
     Patch("http.no_source_lookup", "fastapi.dependencies.models:Dependant().call",
           "FastAPI reads a route's source file at its first call, so hung storage would block the event loop.",
           test="contract/frontend/test_openai_app.py", remove_when="FastAPI reads the source only to report an error"),
