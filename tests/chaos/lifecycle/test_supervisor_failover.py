@@ -70,6 +70,7 @@ def test_reload_requested_during_failover_is_applied(cluster: Cluster) -> None:
 def test_reload_that_a_dying_supervisor_has_received_is_applied(cluster: Cluster) -> None:
     supervisor = cluster.supervisor_pid
     os.kill(supervisor, signal.SIGSTOP)
+    cluster.wait_for(lambda: "(stopped)" in proc.read(supervisor, "status"))  # or it could still take the next signal
     cluster.process.send_signal(signal.SIGHUP)
     cluster.wait_for(lambda: int(proc.read(supervisor, "status").split("ShdPnd:")[1].split()[0], 16) & 1)
     os.kill(supervisor, signal.SIGKILL)
