@@ -14,6 +14,8 @@ from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
 SHARE: Final = 1 / 8
+TOTAL_SHARE, MIN_SHARE = 1 / 2, 1 / 32
+"""Many groups divide the total, so that a few large ones cannot hold the whole rank. Small ones stay within theirs."""
 
 _RESUMED, _STARTED_AHEAD, _NEW, _STARTED_BEHIND, _SURPLUS = range(5)
 
@@ -83,12 +85,13 @@ class FairShare[S: Schedulable]:
     def plan(self, running: Sequence[S], loading: Sequence[S], waiting: Iterable[S]) -> Plan[S]:
         """Order a scheduling pass. `loading` requests hold KV blocks, and get the next slots in any case."""
         groups, priority = self._groups, self.priority
+        share = max(MIN_SHARE, min(SHARE, TOTAL_SHARE / max(len(self._sizes), 1)))
         seqs: Counter[str] = Counter()
         tokens: Counter[str] = Counter()
         surplus: dict[str, float] = {}  # the part of the rank that the group's earlier sequences take
 
         def count(request: S, group: str) -> None:
-            if (used := max(seqs[group] / self.max_seqs, tokens[group] / self.cache_tokens)) >= SHARE:
+            if (used := max(seqs[group] / self.max_seqs, tokens[group] / self.cache_tokens)) >= share:
                 surplus[request.request_id] = used
             seqs[group] += 1
             tokens[group] += request.num_tokens

@@ -135,3 +135,14 @@ def test_migrated_sequences_go_first_within_their_share():
     rank.add("new")
     rank.add("moved", 4, has_output=True)
     assert rank.step() == ["moved.0", "moved.1", "new", "moved.2", "moved.3"]
+
+
+def test_many_large_groups_leave_room_for_another_request():
+    rank = Rank()
+    for name in "abcdefghij":
+        rank.add(name, SLOTS)
+    for _ in range(3):
+        rank.step()
+    [other] = rank.add("other")
+    rank.step()
+    assert other in rank.running
