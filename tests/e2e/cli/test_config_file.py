@@ -6,6 +6,7 @@ import signal
 import socket
 import ssl
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -137,6 +138,12 @@ def _served(cluster: Cluster, workstation: Workstation) -> bytes | None:
 
 
 def _assert_client_certificate_is_required(url: str, workstation: Workstation) -> None:
+    """In its own thread: a failed write can stay in OpenSSL's error queue, and fail the thread's next read."""
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(_assert_refused_without_certificate, url, workstation).result()
+
+
+def _assert_refused_without_certificate(url: str, workstation: Workstation) -> None:
     """This includes probes."""
     with httpx.Client(base_url=url, verify=workstation.context(client_cert=False)) as client:
         with pytest.raises(httpx.TransportError):
