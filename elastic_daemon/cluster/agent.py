@@ -301,7 +301,9 @@ class Agent:
         store = self._proxy.store_port, self._proxy.store_host
         state = "" if self._state is None or self._config.once else encode(self._state).decode()
         name, version, gpus = self._config.name, self._config.version, self._node.gpus or ()
-        return m.AgentHello(name, version, gpus, ranks, self._daemon_id, *store, node_protocol(), state)
+        return m.AgentHello(
+            name, version, gpus, ranks, self._daemon_id, *store, node_protocol(), state, self._config.once
+        )
 
     async def _on_message(self, message: m.ToAgent) -> None:
         match message:

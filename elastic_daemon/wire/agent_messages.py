@@ -52,7 +52,7 @@ class AgentHello:
     `AgentReady`. `ranks` are its running ranks, and `life` is the id of the daemon that they belong to. They reach the
     rendezvous store at `store_host` and `store_port`. `protocol` is the fingerprint of the agent's messages. `state` is
     its last `ReplicatedState`, still encoded, so that an agent with another protocol can be told why it is refused.
-    For the same reason, the fields keep their names.
+    For the same reason, the fields keep their names. An agent that runs `once` exits with the daemon.
     """
 
     host: str
@@ -64,6 +64,7 @@ class AgentHello:
     store_host: str = "127.0.0.1"
     protocol: str = ""
     state: str = ""
+    once: bool = False
 
 
 @dataclass(frozen=True)

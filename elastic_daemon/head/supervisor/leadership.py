@@ -186,9 +186,9 @@ class Head:
                 obstacles = await run_in_daemon_thread(partial(find_restart_obstacles, self._settings, sources))
         except (ConfigError, OSError, subprocess.SubprocessError) as error:
             obstacles = [str(error) or "the settings cannot be read in time"]
-        own_ranks = self._roster.pids.keys() - self._roster.worker_ranks.keys()
-        if (controller := self._loop.controller) is None or not controller.can_serve_without(own_ranks):
-            obstacles.append("the ranks of worker nodes cannot serve alone")
+        ending = self._roster.pids.keys() - self._agents.lasting_ranks
+        if (controller := self._loop.controller) is None or not controller.can_serve_without(ending):
+            obstacles.append("too few ranks outlive this head")
         if obstacles:
             log.info("restart_drains", reason="; ".join(obstacles))
         return not obstacles

@@ -22,7 +22,7 @@ TWO_OF_THREE = "--data-parallel-size", "2", "--max-ranks", "3", "--spare-gpus", 
 def model(tmp_path):
     """A copy of the bundled model, which no other test brings back into the page cache."""
     if is_memory_backed(tmp_path):
-        pytest.skip("a checkpoint in memory is always loaded in full")
+        pytest.skip("this file system has no disk")  # a checkpoint in memory is always loaded in full
     return shutil.copytree(BUNDLED_MODEL, tmp_path / "model")
 
 

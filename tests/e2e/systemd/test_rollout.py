@@ -1,4 +1,4 @@
-"""The recipes of docs/upgrade.md under a real systemd, while clients stream through elastic-gateway.service."""
+"""The procedures of docs/upgrade.md under a real systemd, while clients stream through elastic-gateway.service."""
 
 import os
 import signal

@@ -67,6 +67,12 @@ class AgentLinks:
         agents = self._agents.items()
         return tuple(f"node {name}: {agent.watchdog.error}" for name, agent in agents if agent.watchdog.error)
 
+    @property
+    def lasting_ranks(self) -> set[p.Identity]:
+        """The ranks whose agents wait for the next head."""
+        nodes = {name for name, agent in self._agents.items() if not agent.peer.hello.once}
+        return {identity for identity, node in self._roster.worker_ranks.items() if node in nodes}
+
     # Startup
 
     def accept_joins(self, requirements: JoinRequirements, invitation: m.JoinConfig, *, may_adopt: bool) -> None:

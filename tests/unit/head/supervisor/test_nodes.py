@@ -646,3 +646,12 @@ async def test_shutdown_is_announced_once_and_to_late_nodes(harness: Harness) ->
     harness.agents.announce_shutdown(60)
     assert agent.sent[-2:] == [m.JoinAccepted(), m.ShutdownStarted(60)]
     assert m.ShutdownStarted(50) in harness.join(FakeAgent("c")).sent
+
+
+@pytest.mark.parametrize("once", [False, True])
+async def test_a_restart_hands_requests_over_only_if_ranks_outlive_the_head(harness, monkeypatch, once):
+    monkeypatch.setattr("elastic_daemon.head.supervisor.leadership.find_restart_obstacles", lambda *_: [])
+    harness.join(FakeAgent(once=once))
+    harness.roster.add_rank("b", (2, 7), (123,))
+    harness.links.loop.controller.can_serve_without = lambda ranks: not ranks
+    assert await harness.links.head.prepare_handover(None) is not once
