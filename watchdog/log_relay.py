@@ -25,7 +25,6 @@ from watchdog.system.logs import format_lines_lost
 
 MAX_BUFFER_BYTES = 4 << 20
 MAX_LINE_BYTES = 1 << 20  # longer lines are split
-MIN_BATCH_INTERVAL_S = 0.005  # or each line of the access log would wake two threads
 PARTIAL_LINE_TIMEOUT_S = 1.0  # an unfinished line is then written as it is
 MAX_READS_PER_BATCH = 256  # many writes are single words
 WRITE_RETRY_S = 1.0
@@ -183,7 +182,6 @@ def run_relay(sources: dict[int, tuple[socket.socket, LogWriter]]) -> None:
                 del assemblers[fd]
         for fd, assembler in assemblers.items():
             sources[fd][1].put(assembler.flush_partial(now - PARTIAL_LINE_TIMEOUT_S))
-        time.sleep(max(0.0, now + MIN_BATCH_INTERVAL_S - time.monotonic()))
 
 
 def main() -> None:
