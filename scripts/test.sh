@@ -11,7 +11,7 @@
 #   newer          tests marked `newer_vllm`, and the stage simulated_cuda; scripts/test_newer.sh sets up the environment
 #
 #   --with-checks  run scripts/check.sh in parallel with the first stage
-#   --ci           run only the tests marked `ci`
+#   --ci           run only those of the suite's tests that .ci/SUITE-tests.txt lists
 #   --keep-going   run the remaining stages after a failure
 #
 #   STAGES="unit contract"      run only these stages
@@ -32,7 +32,7 @@ declare -A PARALLELISM=(
   [e2e]="-n 2 --dist loadfile"
   [chaos]="-n 2 --dist loadfile"
   [gpu]=""
-  [simulated_cuda]=""
+  [simulated_cuda]="-n 2 --dist loadfile"
 )
 
 suite=fast with_checks="" ci_only="" keep_going=""
@@ -65,7 +65,6 @@ case "$suite" in
     exit 2
     ;;
 esac
-if [[ -n "$ci_only" ]]; then markers="ci and $markers"; fi
 read -ra pytest_args <<<"${PYTEST_ARGS:-}"
 
 for stage in ${STAGES:-}; do
@@ -119,11 +118,15 @@ for stage in "${stages[@]}"; do
   if [[ "$stage" == simulated_cuda ]]; then
     # The stand-ins take effect on import, so pytest starts a fork server of its own.
     selection="" environment=(-u TESTS_FORK_SERVER SIMULATED_CUDA=1)
-  elif [[ "$suite" == newer ]]; then
-    # Collect only the files that use the marker: some others import modules that a newer vLLM no longer has.
-    mapfile -t paths < <(grep -rl --include='test_*.py' 'mark\.newer_vllm' "tests/$stage" | sort)
-    if ((${#paths[@]} == 0)); then continue; fi
   fi
+  if [[ -n "$ci_only" ]]; then mapfile -t paths < <(grep -oE "^tests/$stage\b\S*" ".ci/$suite-tests.txt"); fi
+  if [[ "$selection" == newer_vllm ]]; then
+    # Collect only the files that use the marker: some others import modules that a newer vLLM no longer has.
+    mapfile -t paths < <(for path in "${paths[@]}"; do
+      if [[ -d "$path" ]]; then grep -rl --include='test_*.py' 'mark\.newer_vllm' "$path" | sort; else echo "$path"; fi
+    done)
+  fi
+  if ((${#paths[@]} == 0)); then continue; fi
   printf '[test] %s %s: pytest -m "%s" %s\n' "$suite" "$stage" "$selection" "${pytest_args[*]}"
   read -ra parallelism <<<"${PARALLELISM[$stage]}"
   pytest=pytest

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Repeats the tests marked `newer_vllm` with the vLLM that GPUs use, which scripts/newer_vllm.sh makes run on CPU. Then
-# runs tests/simulated_cuda/, the GPU worker on CPU tensors.
+# runs tests/simulated_cuda/, the GPU worker on CPU tensors. Options go to scripts/test.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -17,5 +17,5 @@ status=0
 .venv/bin/python scripts/vllm_symbols.py "$directory/vllm" || status=1
 source "$directory/env.sh"
 PYTHONPATH+=:$PWD/.venv/torchvision
-bash scripts/test.sh --keep-going newer || status=1
+bash scripts/test.sh --keep-going "$@" newer || status=1
 exit "$status"

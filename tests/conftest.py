@@ -34,7 +34,7 @@ MARKER_STAGES = {"multimodal": ("chaos",), "serial": ("chaos",), "newer_vllm": (
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Reject marker combinations that would drop a test from its suite."""
     markers = {marker.name for marker in item.iter_markers()}
-    if "slow" not in markers and (names := markers & {"ci", "multimodal", "serial"}):
+    if "slow" not in markers and (names := markers & {"multimodal", "serial"}):
         raise pytest.UsageError(f"{item.nodeid}: the marker {min(names)} requires the marker slow")
     stage = item.path.relative_to(Path(__file__).parent).parts[0]
     for name in markers & MARKER_STAGES.keys():

@@ -12,7 +12,7 @@ from tests.e2e.cluster import Cluster, assert_same
 from tests.e2e.disaggregated import LOOPBACK, StockServer, require_nixl, stream_prefilled
 from tests.e2e.metrics import external_cache_hits
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 BLOCKS = ("--block-size", str(BLOCK_SIZE), "--max-model-len", "512")
 

@@ -28,7 +28,6 @@ def wait_until_blocks_are_trusted(cluster: Cluster) -> None:
         wait_for_check(cluster, rank)
 
 
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_rank_dies_while_others_load_offloaded_blocks(socket_dir: Path) -> None:
     tasks = long_tasks(24)
@@ -69,9 +68,7 @@ def test_offloading_with_speculative_decoding(drafting: dict[str, object], cache
         assert external_cache_hits(cluster.url) > 0
 
 
-@pytest.mark.parametrize(
-    ("shards", "pool"), [pytest.param(1, "off", marks=pytest.mark.ci), (2, "off"), (1, "auto"), (2, "auto")]
-)
+@pytest.mark.parametrize(("shards", "pool"), [(1, "off"), (2, "off"), (1, "auto"), (2, "auto")])
 def test_steps_are_aborted_while_blocks_are_offloaded_and_loaded(shards: int, pool: str, socket_dir: Path) -> None:
     """Links break repeatedly, and no rank dies. Without the pool, vLLM manages the blocks, as it does on GPUs."""
     tasks = long_tasks(24)

@@ -30,7 +30,6 @@ def segments(cluster: Cluster) -> set[Path]:
     return set(pool_dir(cluster).glob("*.kv"))
 
 
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_killed_ranks_request_is_restored_after_a_supervisor_failover(socket_dir: Path) -> None:
     with Cluster(socket_dir / "run", *TWO_RANKS) as cluster:
@@ -45,7 +44,7 @@ def test_killed_ranks_request_is_restored_after_a_supervisor_failover(socket_dir
     assert not directory.exists()
 
 
-@pytest.mark.parametrize("victims", [pytest.param("master", marks=pytest.mark.ci), "all"])
+@pytest.mark.parametrize("victims", ["master", "all"])
 def test_no_block_outlives_a_sigkill(socket_dir: Path, victims: str) -> None:
     with Cluster(socket_dir / "run", *TWO_RANKS) as cluster:
         run_streams(cluster, [long_prompt(0)], 4)

@@ -45,7 +45,7 @@ def run_through_a_kill(cluster):
 @pytest.mark.parametrize(
     ("family", "flags"),
     [
-        pytest.param(None, (), id="default", marks=pytest.mark.ci),
+        pytest.param(None, (), id="default"),
         pytest.param(None, ("--no-enable-prefix-caching",), id="without_prefix_cache"),
         pytest.param(None, ("-tp", "2"), id="tensor_parallel"),
         pytest.param(None, ("--speculative-config", json.dumps(NGRAM)), id="ngram"),

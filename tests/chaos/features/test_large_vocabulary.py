@@ -45,7 +45,6 @@ def test_slow_sampling_excludes_no_rank(cluster, work):
         assert len(response.json()["choices"]) == body.get("n", 1)
 
 
-@pytest.mark.ci
 def test_guidance_grammar_is_replayed_on_another_rank(cluster):
     before = len(cluster.events("rank_excluded"))
     prompts = ["one for each rank", "and the other"]

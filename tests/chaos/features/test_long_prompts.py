@@ -13,7 +13,7 @@ import pytest
 from elastic_daemon.cli.drill.load import run_streams
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 TEXT = "".join(random.Random(0).choices("abcdefghij ", k=400))
 PROMPTS = [TEXT[:length] for length in (1, 129, 400, 300, 17)]

@@ -110,7 +110,6 @@ def cluster(adapters: dict[str, Path], models, tmp_path_factory: pytest.TempPath
         yield running
 
 
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_lora_streams_survive_a_kill(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
     listed = httpx.get(f"{cluster.url}/v1/models").json()["data"]
@@ -132,7 +131,6 @@ def test_lora_streams_survive_a_kill(expected: dict[str, list[list[int]]], clust
     cluster.verify_experts()
 
 
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_each_prompt_is_scored_with_its_own_adapter(scores, cluster):
     assert_scored(cluster, scores)
@@ -153,7 +151,6 @@ def test_lora_streams_survive_scaling(expected: dict[str, list[list[int]]], clus
     cluster.verify_experts()
 
 
-@pytest.mark.ci
 def test_restarted_front_end_serves_the_adapters(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
     cluster.wait_until_ok()
     (front_end,) = cluster.find_processes("front end")

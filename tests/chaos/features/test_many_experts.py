@@ -6,7 +6,7 @@ import pytest
 from bench.gpu.checkpoint import ModelShape, write_checkpoint
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 SHAPE = ModelShape(layers=2, hidden=64, experts=512, expert=32, heads=1, kv_heads=1, head=32, vocabulary=256)
 

@@ -93,9 +93,7 @@ def replayed(cluster):
     return len(cluster.logged("request_readmitted"))
 
 
-@pytest.mark.parametrize(
-    "family", [pytest.param(name, marks=pytest.mark.ci) if name == "qwen3_5" else name for name in READERS]
-)
+@pytest.mark.parametrize("family", READERS)
 def test_tensor_parallel_ranks_match_stock_through_a_kill(models, family, socket_dir):
     model = models(family)
     with Cluster(socket_dir / "run", *model.flags, "--data-parallel-size", "2", "--tensor-parallel-size", "2") as run:
@@ -109,7 +107,6 @@ def test_tensor_parallel_ranks_match_stock_through_a_kill(models, family, socket
         run.wait_for(lambda: passes() >= needed)
 
 
-@pytest.mark.ci
 def test_kill_during_chunked_prefill_of_images(models, socket_dir):
     """Each prompt takes several steps, and most are unfinished when the first token arrives.
 
@@ -124,7 +121,6 @@ def test_kill_during_chunked_prefill_of_images(models, socket_dir):
         assert "Warning" not in run.log.partition('"rank_ready"')[2]
 
 
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_cached_images_reach_a_rank_that_joins_later(models, socket_dir):
     model = models("qwen3_vl")
@@ -136,7 +132,6 @@ def test_cached_images_reach_a_rank_that_joins_later(models, socket_dir):
         assert run.active() == [1]
 
 
-@pytest.mark.ci
 def test_cached_images_reach_a_single_rank_that_restarts(models, socket_dir):
     model = models("qwen3_vl")
     flags = ("--data-parallel-size", "1", "--survive-losses", "0")
@@ -146,7 +141,6 @@ def test_cached_images_reach_a_single_rank_that_restarts(models, socket_dir):
         assert replayed(run)
 
 
-@pytest.mark.ci
 def test_batch_invariant_audio_encoding_ignores_other_inputs(models, socket_dir):
     """In the second daemon, the long clip is already cached, so the short one is encoded alone."""
     clips = [audio_part(220, 2.5), audio_part(900, 0.7)]
@@ -158,7 +152,6 @@ def test_batch_invariant_audio_encoding_ignores_other_inputs(models, socket_dir)
         assert answer(run, clips) == together
 
 
-@pytest.mark.ci
 def test_reused_uuid_does_not_select_another_image(models, socket_dir):
     first, second = image_part(1, 40, 40), image_part(2, 40, 40)
     with Cluster(socket_dir / "run", *models("llama4").flags, "-dp", "1", "--survive-losses", "0") as run:
@@ -170,7 +163,6 @@ def test_reused_uuid_does_not_select_another_image(models, socket_dir):
         assert refused.is_client_error and "--allowed-media-domains" in refused.text
 
 
-@pytest.mark.ci
 def test_single_tile_image_crashes_no_rank(models, socket_dir):
     body = {"messages": [{"role": "user", "content": [image_part(1, 40, 40)]}], **SAMPLING}
     with Cluster(socket_dir / "run", *models("llama4").flags, "--data-parallel-size", "2") as run:
@@ -179,7 +171,6 @@ def test_single_tile_image_crashes_no_rank(models, socket_dir):
         assert run.active() == [0, 1]
 
 
-@pytest.mark.ci
 def test_inputs_that_would_put_nan_in_the_kv_cache_are_refused(models, socket_dir):
     import soundfile
 
@@ -203,7 +194,6 @@ def test_inputs_that_would_put_nan_in_the_kv_cache_are_refused(models, socket_di
         model.assert_as_stock(run)
 
 
-@pytest.mark.ci
 def test_lora_adapter_with_encoder_layers_needs_language_model_only(models, socket_dir):
     sizes = {"model.language_model.layers.0.self_attn.q_proj": (128, 128), "model.visual.blocks.0.attn.proj": (64, 64)}
     adapter = write_adapter_for_layers(socket_dir / "adapter", sizes)
@@ -216,7 +206,6 @@ def test_lora_adapter_with_encoder_layers_needs_language_model_only(models, sock
         assert_same(run_streams(run, during=lambda: run.kill(0), model="adapted"), adapted)
 
 
-@pytest.mark.ci
 def test_video_pruning_is_refused(models, socket_dir):
     status, log = Cluster(socket_dir / "run", *models("qwen3_vl").flags, "--video-pruning-rate", "0.5").wait_for_exit()
     [error] = [line for line in log.splitlines() if line.startswith("elastic-daemon: ")]

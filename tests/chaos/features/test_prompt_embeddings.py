@@ -10,7 +10,7 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, expected_streams, run_streams
 from tests.support.lora_adapters import merge_adapter, write_adapter
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 TOKENS = 40
 

@@ -86,7 +86,7 @@ def test_damage_is_named_and_repaired(cluster: Cluster, damage, target, busy) ->
     [
         ("model.layers.2.mlp.experts.{}.down_proj", "layers.2.mlp.experts"),
         pytest.param("model.layers.1.input_layernorm", "layers.1.input_layernorm", marks=slow),
-        pytest.param("model.layers.3.self_attn.o_proj", "layers.3.self_attn.o_proj", marks=[slow, pytest.mark.ci]),
+        pytest.param("model.layers.3.self_attn.o_proj", "layers.3.self_attn.o_proj", marks=slow),
         pytest.param("lm_head", "lm_head", marks=slow),
     ],
 )
@@ -210,7 +210,7 @@ def stopped(pid: int, then: signal.Signals) -> Iterator[None]:
 
 
 @slow
-@pytest.mark.parametrize("target", [pytest.param("expert", marks=pytest.mark.ci), "dense"])
+@pytest.mark.parametrize("target", ["expert", "dense"])
 def test_supervisor_dies_during_the_repair(cluster: Cluster, target) -> None:
     """A stopped rank cannot respond to the fence, which keeps the repair from finishing before the kill."""
     supervisor, bystander = cluster.supervisor_pid, cluster.pid(0)

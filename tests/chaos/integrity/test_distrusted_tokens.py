@@ -10,7 +10,7 @@ from elastic_daemon.wire.corruption_fault import Corruption
 from tests.chaos.integrity.corruption import corrupt, corruptible_cluster, wait_for_finding
 from tests.e2e.cluster import PROMPTS, Trigger, expected_streams, run_streams, stream
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 TOKENS = 200
 

@@ -18,7 +18,7 @@ from tests.e2e.cluster import under_load
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.ci)])
+@pytest.mark.parametrize("ranks", [1, 2])
 def test_requests_wait_for_a_rank_that_cannot_be_spared(socket_dir: Path, ranks: int) -> None:
     """The second fault is a repeat, but excluding the GPU would end the service."""
     with corruptible_cluster(socket_dir, "--data-parallel-size", str(ranks), "--survive-losses", "0") as cluster:
@@ -31,7 +31,6 @@ def test_requests_wait_for_a_rank_that_cannot_be_spared(socket_dir: Path, ranks:
         assert (finding["repeat"], finding["action"]) == (True, "restart")
 
 
-@pytest.mark.ci
 def test_damage_does_not_spread_while_experts_move(socket_dir: Path) -> None:
     """Experts move many times in each period of the checks, so most damage is found by a sender."""
     flags = ("--data-parallel-size", "3", "--survive-losses", "1", "--eplb-config", BALANCING)

@@ -73,7 +73,6 @@ def assert_only_generation_is_refused(cluster, url):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_background_responses_can_be_polled_and_finish_despite_a_rank_loss(tmp_path):
     flags = ("--data-parallel-size", "2", "--shutdown-timeout", "600", "--enable-server-load-tracking")
@@ -100,7 +99,6 @@ def test_background_responses_can_be_polled_and_finish_despite_a_rank_loss(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_zero_timeout_fails_running_requests_at_once(tmp_path):
     flags = ("--data-parallel-size", "2", "--shutdown-timeout", "0", "--watchdog", "off")
     with (
@@ -126,7 +124,6 @@ def terminate_all(main: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_requests_complete_when_every_process_on_every_node_gets_sigterm(tmp_path: Path, socket_dir: Path) -> None:
     key = make_hosts_key(tmp_path / "hosts.pem")
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -166,7 +163,6 @@ def test_requests_complete_when_every_process_on_every_node_gets_sigterm(tmp_pat
 
 @pytest.mark.parametrize(("number", "servers"), [(signal.SIGKILL, "2"), (signal.SIGSTOP, "1")], ids=["dies", "hangs"])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_requests_complete_when_a_rank_is_lost_during_shutdown(
     tmp_path: Path, number: signal.Signals, servers: str
 ) -> None:
@@ -188,7 +184,6 @@ def test_requests_complete_when_a_rank_is_lost_during_shutdown(
 
 @pytest.mark.parametrize("servers", ["1", "2"])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_requests_complete_when_the_supervisor_dies_during_shutdown(tmp_path: Path, servers: str) -> None:
     arguments = ("--data-parallel-size", "2", "--api-server-count", servers, "--shutdown-timeout", "120")
     with Cluster(tmp_path / "run", *arguments) as cluster:
@@ -208,7 +203,6 @@ def test_requests_complete_when_the_supervisor_dies_during_shutdown(tmp_path: Pa
 
 @pytest.mark.parametrize("servers", ["1", "2"])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_accepted_request_is_served_and_later_ones_are_refused(tmp_path: Path, servers: str) -> None:
     """A request may not have reached a rank yet: its body is late, as here, or it is being tokenized."""
     [right] = expected_streams(PROMPTS[:1])
@@ -274,7 +268,6 @@ def test_requests_that_exceed_the_shutdown_timeout_fail_with_503(tmp_path: Path)
 
 @pytest.mark.parametrize("servers", ["1", "2"])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_held_requests_fail_at_shutdown(tmp_path: Path, servers: str) -> None:
     """The daemon is stopped while too few ranks are left to serve."""
     arguments = ("--data-parallel-size", "2", "--survive-losses", "0", "--api-server-count", servers)
@@ -297,7 +290,6 @@ def test_held_requests_fail_at_shutdown(tmp_path: Path, servers: str) -> None:
 
 @pytest.mark.parametrize("too_few", [True, False], ids=["too-few-ranks", "slow-recovery"])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_stream_fails_when_no_recovery_can_finish_it(tmp_path: Path, too_few: bool) -> None:
     options = ("--survive-losses", "0", "--shutdown-timeout", "600") if too_few else ("--shutdown-timeout", "0.5")
     with Cluster(tmp_path / "run", "--data-parallel-size", "2", *options) as cluster, ThreadPoolExecutor() as clients:
@@ -336,7 +328,6 @@ async def last_events(url: str, streams: int) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_hundreds_of_streams_all_receive_the_error(tmp_path: Path) -> None:
     streams, arguments = 300, ("--data-parallel-size", "2", "--shutdown-timeout", "3", "--max-model-len", "2048")
     with Cluster(tmp_path / "run", *arguments) as cluster, ThreadPoolExecutor() as clients:

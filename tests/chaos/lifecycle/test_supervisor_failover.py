@@ -146,7 +146,6 @@ def test_drain_and_automation_switch_survive_failover(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_hung_supervisor_is_replaced(cluster: Cluster) -> None:
     supervisor = cluster.supervisor_pid
     with under_load(cluster):

@@ -12,7 +12,6 @@ from tests.support.certificates import make_hosts_key
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-@pytest.mark.ci
 def test_state_of_the_release_is_read(tmp_path):
     installed = released.unpack_release(tmp_path / "release")
     flags = ("--data-parallel-size", "3", "--state-dir", str(tmp_path / "state"), "--restore", "auto")

@@ -65,7 +65,6 @@ class Deployment(contextlib.ExitStack):
         return sorted(row["host"] for row in self.head.health()["ranks"] if row["state"] in serving)
 
 
-@pytest.mark.ci
 def test_a_stopping_agent_moves_its_ranks_to_a_spare_node(socket_dir):
     with Deployment(socket_dir) as deployment:
         head = deployment.start("--restore", "off")  # the ranks of a drained node return regardless

@@ -90,7 +90,6 @@ def wait_until_gone(pids) -> None:
     wait_until(lambda: not any(map(psutil.pid_exists, pids)), 60, "the ranks have exited")
 
 
-@pytest.mark.ci
 def test_a_new_head_adopts_the_ranks_until_the_head_timeout(socket_dir):
     with Deployment(socket_dir) as deployment:
         port = next(deployment.free_ports)
@@ -122,7 +121,6 @@ def test_a_new_head_adopts_the_ranks_until_the_head_timeout(socket_dir):
         deployment.assert_no_agent_errors()
 
 
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_streams_on_a_workers_port_continue_on_the_next_head(socket_dir):
     def replace_head():
@@ -160,7 +158,6 @@ def test_a_head_with_ranks_restarts_only_its_own_and_a_stop_frees_all(socket_dir
         deployment.assert_no_agent_errors()
 
 
-@pytest.mark.ci
 def test_standby_heads_take_over_from_a_stopping_and_a_frozen_leader(socket_dir):
     with FakeApiServer(socket_dir) as api, Deployment(socket_dir) as deployment:
         free = deployment.free_ports

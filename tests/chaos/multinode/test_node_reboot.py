@@ -11,7 +11,7 @@ from tests.support.certificates import make_hosts_key
 from watchdog.simulator import Simulator
 from watchdog.status import read_status
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 REBOOT = 2
 HEAD_RANKS, WORKER_RANKS = 3, 4

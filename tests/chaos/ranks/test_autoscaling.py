@@ -11,7 +11,7 @@ from bench.lib.metrics import parse_samples
 from tests.e2e.cluster import Cluster, under_load
 from tests.support import proc
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 DOWN_WINDOW_S = 2.0
 FLAGS = (

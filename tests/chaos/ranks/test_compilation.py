@@ -12,7 +12,6 @@ from tests.e2e.cluster import Cluster, assert_same, expected_streams, run_stream
 pytestmark = [
     pytest.mark.chaos,
     pytest.mark.slow,
-    pytest.mark.ci,
     pytest.mark.skipif(
         not Path("/proc/thread-self/children").exists(), reason="this kernel does not list the children of a process"
     ),

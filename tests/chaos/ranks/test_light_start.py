@@ -13,7 +13,7 @@ from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL, BUNDLED
 from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 from tests.unit.checkpoint.test_page_cache import evict
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 TWO_OF_THREE = "--data-parallel-size", "2", "--max-ranks", "3", "--spare-gpus", "1"
 

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.serial, pytest.ma
 @pytest.mark.parametrize(
     "arguments",
     [
-        pytest.param(("--minutes", "2", "--seed", "25"), id="fixed-seed", marks=pytest.mark.ci),
+        pytest.param(("--minutes", "2", "--seed", "25"), id="fixed-seed"),
         pytest.param(("--minutes", "10"), id="random-seed"),
     ],
 )

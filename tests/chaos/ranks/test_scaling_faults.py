@@ -105,7 +105,6 @@ def kill(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.ci
 def test_joining_rank_that_dies_is_restarted(service: Service) -> None:
     before = service.last_event
     with under_load(service.cluster):
@@ -133,7 +132,6 @@ def is_on_standby(service: Service, joining: int, before: int) -> bool:
 
 
 @pytest.mark.parametrize("moment", [is_starting, is_on_standby])
-@pytest.mark.ci
 def test_survivor_dies_while_a_rank_joins(service: Service, moment: Callable[[Service, int, int], bool]) -> None:
     before = service.last_event
     with under_load(service.cluster):
@@ -149,7 +147,6 @@ def test_survivor_dies_while_a_rank_joins(service: Service, moment: Callable[[Se
 
 
 @pytest.mark.parametrize("victim", [3, 0])
-@pytest.mark.ci
 def test_rank_dies_while_others_retire(service: Service, victim: int) -> None:
     """Rank 3 is retiring. Rank 0 is staying, and without it two ranks can no longer retire."""
     pid = service.cluster.pid(victim)

@@ -22,7 +22,7 @@ from watchdog.heartbeat.hang_detector import FindingReason
 from watchdog.heartbeat.layout import Phase
 from watchdog.simulator import Simulator
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 OPTIONS = ("--tensor-parallel-size", "2", "--restore", "auto")
 

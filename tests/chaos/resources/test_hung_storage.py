@@ -11,7 +11,7 @@ import pytest
 from elastic_daemon.node.runtime.state_files import BARRED_FILE_NAME, save_state
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 IMPORT_RECORDER = """
 import os, sys

@@ -91,7 +91,6 @@ def test_many_regroups_leave_memory_descriptors_and_threads_flat(tmp_path: Path)
         assert now.private_kib <= then.private_kib + GROWTH_KIB, (then, now)
 
 
-@pytest.mark.ci
 def test_kills_and_restarts_leave_nothing_behind(tmp_path: Path) -> None:
     """Run three daemons with seven kills each, and stop them with SIGTERM, SIGKILL and SIGTERM.
 
@@ -154,7 +153,6 @@ def _kill_all_but_one(cluster: Cluster) -> int:
     return len(victims)
 
 
-@pytest.mark.ci
 def test_daemon_exits_when_the_zygote_dies(tmp_path: Path) -> None:
     """No process can be started or reaped without it, so the service manager must restart the daemon."""
     with Cluster(tmp_path / "run", "--data-parallel-size", "2") as cluster:

@@ -11,7 +11,7 @@ from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL
 from tests.e2e.cluster import Cluster, assert_correct_output
 from tests.support.checkpoints import damage_tensor
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 RANKS = 2
 

@@ -10,7 +10,7 @@ from bench.gpu.checkpoint import ModelShape, write_checkpoint
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, run_streams
 from tests.support.cgroups import temporary_cgroup
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 SHAPE = ModelShape(layers=3, hidden=512, heads=4, kv_heads=2, vocabulary=1024)
 ALL = SHAPE.layers * SHAPE.experts

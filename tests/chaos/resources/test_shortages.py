@@ -22,7 +22,7 @@ from tests.support.messages import numbers_in
 from watchdog.heartbeat.hang_detector import FindingReason
 from watchdog.policy.state import StateStore
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 LEAN = ("--data-parallel-size", "3", "--eplb-config", '{"num_redundant_experts": 8}')
 """So few redundant experts that every loss removes the only copy of some."""

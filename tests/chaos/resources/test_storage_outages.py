@@ -14,7 +14,7 @@ from tests.e2e.cluster import BUNDLED_COPY_FLAGS, Cluster, assert_correct_output
 from tests.support.messages import numbers_in
 from tests.support.tools import require_space_for_expert_copies
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 RESTORE_TIMEOUT_S = 90.0
 

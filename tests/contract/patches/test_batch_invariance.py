@@ -39,7 +39,6 @@ def answers(tmp_path_factory):
 
 @pytest.mark.parametrize("asked", COMPARED)
 @pytest.mark.slow
-@pytest.mark.ci
 def test_survivor_continues_with_identical_logprobs(answers, asked):
     survivor = answers[asked]["processes"][0]
     assert "error" not in survivor, survivor

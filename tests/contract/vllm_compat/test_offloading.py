@@ -27,7 +27,6 @@ pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 @pytest.mark.parametrize("window", [None, 40])
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.slow
-@pytest.mark.ci
 def test_loaded_blocks_are_correct_across_aborts(
     kind: type[ElasticScheduler], in_flight: int, seed: int, window: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

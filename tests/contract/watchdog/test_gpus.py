@@ -157,7 +157,6 @@ def test_quarantine_is_left_by_release_only(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_allow_list_includes_a_gpu_that_was_wedged_at_startup(tmp_path: Path) -> None:
     with create(tmp_path, 4) as sim:
         gpus = [gpu.uuid for gpu in sim.list()]
@@ -181,7 +180,6 @@ def test_allow_list_includes_a_gpu_that_was_wedged_at_startup(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_only_gpus_used_by_other_programs_are_unfit(tmp_path: Path) -> None:
     with run_harness(tmp_path) as harness:
         gpus, sim = harness.watchdog.gpus, harness.watchdog.sim

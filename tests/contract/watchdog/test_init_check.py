@@ -9,7 +9,6 @@ pytestmark = pytest.mark.contract
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_failing_init_is_a_driver_error_and_no_verdict(tmp_path):
     with watching_quickly(tmp_path, 2) as watchdog:
         driver = state_path(watchdog.runtime_dir)

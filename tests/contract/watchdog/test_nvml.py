@@ -81,7 +81,6 @@ def test_lost_gpu_excludes_within_a_second_and_comes_back(watchdog: Watchdog, gp
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_lost_gpu_that_is_still_listed_stays_out(watchdog: Watchdog, gpu: str) -> None:
     """After reopening, it returns "Unknown Error", which by itself is only suspect at first."""
     watchdog.sim.lose(gpu, listed=True)
@@ -119,7 +118,6 @@ def test_wedged_gpu_is_excluded_within_two_seconds_and_others_are_still_polled(w
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_slow_driver_is_suspect_only(watchdog: Watchdog, gpu: str) -> None:
     until(lambda: watchdog.gpu(gpu)["verdict"] == "ok", "verdict ok", 30)
     watchdog.sim.latency(gpu, timedelta(seconds=0.2))
@@ -133,7 +131,6 @@ def test_slow_driver_is_suspect_only(watchdog: Watchdog, gpu: str) -> None:
 
 @pytest.mark.parametrize("fault", ["hangs", "slow with a new listener"])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_xid_of_isolated_gpu_is_received(tmp_path: Path, simulated: tuple[Simulator, DaemonRoutes], fault: str) -> None:
     sim, daemon = simulated
     with serving(daemon), watching(tmp_path, sim, daemon) as watchdog:

@@ -113,7 +113,6 @@ async def test_watchdog_is_replaced_after_an_unnamed_signal(runtime_dir: Path) -
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 async def test_driver_error_is_reported(runtime_dir: Path) -> None:
     """After a driver update without a reboot, open handles keep working and new processes are refused."""
     async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):

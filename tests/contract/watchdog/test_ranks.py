@@ -90,7 +90,6 @@ def test_short_stall_causes_no_enforced_verdict(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_straggler_is_suspect_and_kept(tmp_path: Path) -> None:
     with group(tmp_path, "decode", {1: 0.03}) as (watchdog, _):
         _, verdict = watchdog.verdict(20, signal="straggler")
@@ -102,7 +101,6 @@ def test_straggler_is_suspect_and_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_new_epoch_is_fetched_immediately(tmp_path: Path) -> None:
     """The ranks' pages show a new epoch first, while bindings are normally read only once a second."""
     sim = create(tmp_path, 1)
@@ -153,7 +151,6 @@ def silent_group(directory: Path, *options: str) -> Iterator[Watchdog]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_standstill_is_reported_repeatedly_and_only_when_enforcing(tmp_path: Path) -> None:
     with (
         silent_group(tmp_path / "observes", "--standstill", "0.1", "--mode", "observe") as observing,

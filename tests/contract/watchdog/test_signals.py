@@ -108,7 +108,6 @@ def table_entry(signal: str) -> str:
 
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.slow
-@pytest.mark.ci
 def test_driver_signal_is_seen_and_gets_its_verdict(watchdog: Watchdog, name: str) -> None:
     expected = CASES[name]
     uuid = watchdog.gpus[list(CASES).index(name)]

@@ -20,7 +20,6 @@ def watchdog(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watchdog]:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_driver_wide_stall_removes_no_gpu(watchdog: Watchdog) -> None:
     """The GPUs are not reported missing either when they rejoin the shared poller."""
     sim, daemon = watchdog.sim, watchdog.daemon
@@ -41,7 +40,6 @@ def test_driver_wide_stall_removes_no_gpu(watchdog: Watchdog) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_gpu_is_opened_without_touching_a_hung_one(watchdog: Watchdog) -> None:
     """A lookup by UUID would iterate over all GPUs."""
     watchdog.until_listening()

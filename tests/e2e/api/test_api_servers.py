@@ -16,7 +16,7 @@ from tests.e2e.metrics import metric_total
 from tests.support import proc
 from tests.support.messages import numbers_in
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SERVERS = 3
 MOST_REQUESTS = 20

@@ -73,7 +73,6 @@ def test_mistakes_log_no_traceback(cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_request_log_escapes_control_characters(tmp_path):
     flags = ("--data-parallel-size", "2", "--api-server-count", "2", "--enable-log-requests", "--enable-log-outputs")
     with Cluster(tmp_path / "run", *flags, env={"VLLM_LOGGING_LEVEL": "DEBUG"}) as cluster:

@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.newer_vllm]
 
 MAX_WAITING = 4
 OPTIONS = (

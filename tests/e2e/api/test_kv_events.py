@@ -13,7 +13,7 @@ import zmq
 from bench.lib.ports import find_free_ports
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.newer_vllm]
 
 RANKS = 3
 HAS_ENCODER_CACHE_EVENTS = find_spec("vllm.config.ec_events") is not None

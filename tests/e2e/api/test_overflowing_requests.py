@@ -59,7 +59,7 @@ def write_overflowing_model(path: Path) -> Path:
     return path
 
 
-@pytest.fixture(scope="module", params=[pytest.param(1, marks=pytest.mark.ci), 2], ids="{} API servers".format)
+@pytest.fixture(scope="module", params=[1, 2], ids="{} API servers".format)
 def daemon(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     root = tmp_path_factory.mktemp("nan")
     model = str(write_overflowing_model(root / "model"))

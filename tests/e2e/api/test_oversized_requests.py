@@ -7,7 +7,7 @@ from bench.request_cost.benchmark import HARMFUL_EVENTS
 from bench.request_cost.search import choose_dimensions, find_dimensions
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SEED, DIMENSIONS, SIZE_DIVISOR = 1, 150, 64
 

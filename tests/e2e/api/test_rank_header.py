@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.cluster import Cluster
 from tests.e2e.metrics import complete_on_rank, serving_rank
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.newer_vllm]
 
 OPTIONS = ("--data-parallel-size", "2", "--max-ranks", "3", "--spare-gpus", "1", "--api-server-count", "2")
 

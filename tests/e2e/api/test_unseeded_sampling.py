@@ -6,7 +6,7 @@ import pytest
 from bench.lib.request_kinds import HIGH_ENTROPY_PROMPT
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def sample(cluster, rank):

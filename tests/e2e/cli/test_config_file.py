@@ -22,7 +22,7 @@ from tests.support.certificates import write_ca_signed
 from tests.support.documented_commands import OVER_TLS
 from tests.support.fuzzing import fuzz
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 ADMIN = {"Authorization": "Bearer secret-admin"}
 

@@ -39,7 +39,6 @@ def test_vllm_client(cluster, tmp_path, command):
     assert_client_works(command, BIN_DIR, cluster.url, tmp_path)
 
 
-@pytest.mark.ci
 def test_daemon_and_client_work_with_broken_media_packages(socket_dir):
     packages = ("torchaudio", "torchcodec", "torchvision")
     env = with_broken(socket_dir, *packages)
@@ -49,9 +48,7 @@ def test_daemon_and_client_work_with_broken_media_packages(socket_dir):
         assert_client_works("complete", BIN_DIR, daemon.url, socket_dir, os.environ | env)
 
 
-@pytest.mark.parametrize(
-    "package", [pytest.param("torch", marks=pytest.mark.ci), "transformers", "fastapi", "pydantic"]
-)
+@pytest.mark.parametrize("package", ["torch", "transformers", "fastapi", "pydantic"])
 def test_broken_required_package_is_named_in_one_line(socket_dir, package):
     status, log = Cluster(socket_dir / "run", env=with_broken(socket_dir, package), warm=False).wait_for_exit()
     (line,) = [line for line in log.splitlines() if line.startswith("elastic-daemon: ")]
@@ -59,7 +56,6 @@ def test_broken_required_package_is_named_in_one_line(socket_dir, package):
     assert not (socket_dir / "run").exists()
 
 
-@pytest.mark.ci
 def test_drill_on_a_read_only_file_system(socket_dir):
     """The drill runs `serve` and the watchdog. Hiding the simulated driver makes the daemon build it, as after pip."""
     if subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode:

@@ -49,15 +49,14 @@ def test_bad_arguments_are_refused_with_one_line(tmp_path: Path, arguments: tupl
     assert status == 2
 
 
-def test_model_url_is_refused_with_its_own_error(tmp_path: Path) -> None:
-    url, missing = "s3://bucket/model", "/no/such/model"
+def test_unsupported_url_is_refused_with_its_own_error(tmp_path: Path) -> None:
+    url, missing = "gs://bucket/model", "/no/such/model"
     status, output = serve(tmp_path, url)
     assert status == 2 and url in error_line(output)
     assert error_line(output).replace(url, missing) != error_line(serve(tmp_path, missing)[1])
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_dense_model_is_refused(tmp_path: Path) -> None:
     model = tmp_path / "dense"
     shutil.copytree(BUNDLED_MODEL, model)
@@ -72,7 +71,6 @@ def test_dense_model_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_lora_adapters_for_experts_are_refused(tmp_path: Path) -> None:
     adapter = write_adapter(tmp_path / "adapter", 1, ("q_proj", "down_proj"))
     flags = ("--enable-lora", "--lora-modules", f"mine={adapter}", "--data-parallel-size", "2")
@@ -86,7 +84,6 @@ def test_lora_adapters_for_experts_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_too_small_kv_cache_is_refused_with_the_length_that_fits(tmp_path: Path) -> None:
     flags = ("--kv-cache-memory-bytes", str(1 << 20), "--dtype", "float32", "--data-parallel-size", "2")
     status, output = serve(tmp_path, *flags)
@@ -98,7 +95,6 @@ def test_too_small_kv_cache_is_refused_with_the_length_that_fits(tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_truncated_checkpoint_fails_startup_immediately(tmp_path: Path) -> None:
     model = tmp_path / "cut"
     shutil.copytree(BUNDLED_MODEL, model)
@@ -110,7 +106,6 @@ def test_truncated_checkpoint_fails_startup_immediately(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_startup_fails_after_three_failed_attempts_per_rank(tmp_path: Path) -> None:
     model = tmp_path / "model"
     shutil.copytree(BUNDLED_MODEL, model)
@@ -126,7 +121,6 @@ def test_startup_fails_after_three_failed_attempts_per_rank(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_stop_during_startup_leaves_no_process(tmp_path: Path, number: signal.Signals) -> None:
     cluster = Cluster(tmp_path / "run", warm=False)
     try:

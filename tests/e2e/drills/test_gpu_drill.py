@@ -33,7 +33,6 @@ def unmet(result: dict[str, Any]) -> list[str]:
     return [*result["problems"], *(threshold["text"] for threshold in result["bars"] if not within(threshold))]
 
 
-@pytest.mark.ci
 def test_trial_run_writes_results_and_skips_finished_parts(tmp_path: Path) -> None:
     mixed = ("--sampling", "mixed")
     _, output = run("--part", "kill,nvml,scale,ties", "--out", str(tmp_path), "--variant", "small", *mixed, *SMALL)
@@ -76,7 +75,6 @@ def test_experts_move_to_peers_when_half_the_ranks_leave(tmp_path):
     assert found["figures"]["bytes of the largest move between peers"] > 0
 
 
-@pytest.mark.ci
 def test_refused_configuration_is_recorded_with_its_reason(tmp_path: Path) -> None:
     fp8.write_fp8_checkpoint(BUNDLED_MODEL, tmp_path / "model")
     status, output = run("--part", "fp8", "--model", str(tmp_path / "model"), "--out", str(tmp_path), *SMALL)

@@ -34,7 +34,6 @@ def assert_nothing_is_lost(gateway, expected, fault, reason):
     assert gateway.count("requests_moved_total", reason=reason) > 0 == gateway.count("requests_lost_total")
 
 
-@pytest.mark.ci
 def test_the_front_end_of_the_only_daemon_is_killed(daemon, expected, tmp_path):
     pids = daemon.reset().find_processes("front end")
     with Gateway(tmp_path, daemon.url, "--workers", "2") as gateway:
@@ -91,9 +90,7 @@ def test_an_api_server_is_killed(expected, tmp_path, socket_dir):
         assert not other.events("requests_lost")
 
 
-@pytest.mark.parametrize(
-    ("fault", "api_servers"), [pytest.param("ranks", "2", marks=pytest.mark.ci), ("ranks", "1"), ("front end", "2")]
-)
+@pytest.mark.parametrize(("fault", "api_servers"), [("ranks", "2"), ("ranks", "1"), ("front end", "2")])
 def test_streams_leave_a_daemon_that_answers_but_does_not_work(
     daemon, expected, tmp_path, socket_dir, fault, api_servers
 ):
@@ -111,7 +108,7 @@ def test_streams_leave_a_daemon_that_answers_but_does_not_work(
 
 @pytest.mark.parametrize(
     ("number", "reason"),
-    [pytest.param(signal.SIGKILL, "broken", marks=pytest.mark.ci), (signal.SIGSTOP, "silent")],
+    [(signal.SIGKILL, "broken"), (signal.SIGSTOP, "silent")],
     ids=["killed", "silent"],
 )
 def test_one_of_two_daemons_fails(daemon, expected, tmp_path, socket_dir, number, reason):

@@ -13,7 +13,7 @@ from tests.e2e.gateway.cutting_proxy import CuttingProxy
 from tests.e2e.gateway.sdk_load import KINDS, assert_same_responses, send_all
 from tests.support.gateway import Gateway
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 STREAMED = tuple(kind for kind in KINDS if kind.streamed)
 [GREEDY] = [kind for kind in STREAMED if kind.name == "greedy"]

@@ -14,7 +14,7 @@ from tests.support.documents import ROOT
 from tests.support.gateway import Gateway
 from tests.support.tools import require
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KEY = "sk-a-key-for-the-clients-of-the-router"
 BUNDLED_DATA = ("ANTHROPIC_BETA_HEADERS", "AUTOROUTER_PRESETS", "BLOG_POSTS", "MODEL_COST_MAP", "POLICY_TEMPLATES")

@@ -21,7 +21,6 @@ from tests.support import fork_server
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-@pytest.mark.ci
 def test_expert_rebalancing_changes_no_token(tmp_path: Path) -> None:
     balancing = json.dumps({"step_interval": 10, "window_size": 2})  # each window sees a different load
     with Cluster(tmp_path / "run", "--eplb-config", balancing) as cluster:
@@ -43,7 +42,6 @@ def test_qwen3_moe_matches_stock_through_a_kill(checkpoint_cache, tmp_path: Path
         cluster.verify_experts()
 
 
-@pytest.mark.ci
 def test_deepseek_v2_matches_stock_through_a_kill(checkpoint_cache, tmp_path: Path) -> None:
     model = checkpoint_cache.path("tests.e2e.models", "deepseek_v2")
     expected = stock_tokens(model, PROMPTS, TOKENS)
@@ -56,7 +54,6 @@ def test_deepseek_v2_matches_stock_through_a_kill(checkpoint_cache, tmp_path: Pa
 
 
 @pytest.mark.skipif("amx_tile" not in Path("/proc/cpuinfo").read_text(), reason="the CPU has no AMX")
-@pytest.mark.ci
 def test_amx_mla_kernel_survives_a_kill(checkpoint_cache, tmp_path):
     """This kernel is bfloat16 only, where near-ties flip. A token from the wrong prompt would be 0.3 nats off."""
     import torch
@@ -97,7 +94,6 @@ def test_model_with_separate_vision_experts_needs_one_rank_or_text_only(tmp_path
         cluster.verify_experts()
 
 
-@pytest.mark.ci
 def test_more_slots_than_experts_are_all_filled(tmp_path):
     with Cluster(tmp_path / "run", "--eplb-config", '{"num_redundant_experts": 24}', "-dp", "2") as cluster:
         assert cluster.control("/experts/verify").json()["ok"]

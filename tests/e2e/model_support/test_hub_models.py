@@ -60,7 +60,6 @@ def kill_and_wait_for_restart(cluster, rank):
     cluster.wait_for(lambda: cluster.active() == [0, 1] and cluster.pid(rank) != old, 60)
 
 
-@pytest.mark.ci
 @pytest.mark.newer_vllm
 def test_model_is_downloaded_once_and_recovery_needs_no_hub(tmp_path, mirror):
     mirror.pause_s = 0.25
@@ -139,7 +138,6 @@ def test_read_only_cache_serves_its_commit_after_the_branch_has_moved(tmp_path, 
         assert_correct_output(cluster, during=lambda: kill_and_wait_for_restart(cluster, 1))
 
 
-@pytest.mark.ci
 def test_plan_command_downloads_no_weights(tmp_path, mirror):
     def plan(model):
         command = [sys.executable, "-m", "elastic_daemon.cli", "plan", model, "--data-parallel-size", "4"]

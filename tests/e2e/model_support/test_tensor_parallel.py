@@ -73,7 +73,6 @@ def test_killed_process_loses_its_rank_but_no_request(cluster: Cluster, rank: in
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_rank_with_a_lost_gpu_returns_on_a_spare(cluster: Cluster) -> None:
     cluster.reset()
     with Simulator.open(cluster.runtime_dir) as sim:
@@ -92,7 +91,6 @@ def test_rank_with_a_lost_gpu_returns_on_a_spare(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("shards", [2, 3])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_single_rank_continues_on_its_remaining_gpus(checkpoint_cache, tmp_path: Path, shards: int) -> None:
     model = BUNDLED_MODEL if shards == 2 else checkpoint_cache.path("tests.e2e.models", "divisible_by_six")
     options = (str(model), "--tensor-parallel-size", str(shards), "-dp", "1", "--gpu-probation", "1")

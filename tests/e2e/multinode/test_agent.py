@@ -137,7 +137,6 @@ def test_agent_recreates_a_deleted_runtime_directory(cluster: Cluster, agent: Ag
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_agent_rejoins_after_a_hung_hub_is_replaced(cluster: Cluster) -> None:
     (hub,) = cluster.find_processes("hub")
     assert_correct_output(cluster, during=lambda: os.kill(hub, signal.SIGSTOP))

@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.service_manager import wait_until
 from tests.support.certificates import make_hosts_key
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tests.e2e.metrics import serving_rank
 from tests.support import fork_server
 from tests.support.certificates import make_hosts_key, write_self_signed
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def status(port: int, path: str = "/health") -> int:

@@ -17,7 +17,7 @@ from tests.e2e.dashboard_page import connection, figure, status, tile
 from tests.support.browser import Browser
 from tests.support.messages import numbers_in, words_in
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 ADMIN_KEY = "secret-admin"
 MAX_BYTES = 200_000

@@ -14,7 +14,7 @@ from tests.support.browser import Browser
 from tests.support.messages import numbers_in
 from watchdog.simulator import Simulator
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def open_dashboard(window: Browser, cluster: Cluster) -> None:

@@ -18,7 +18,7 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.e2e.cluster import Cluster
 from tests.e2e.dashboard_page import figure
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SECRETS = {"ELASTIC_ADMIN_KEY": "admin-key-0123456789abcdef", "HF_TOKEN": "hf_0123456789abcdef"}
 PROMPT = "a confidential prompt"

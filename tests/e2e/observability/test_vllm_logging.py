@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.cluster import Cluster, assert_correct_output
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def test_requested_vllm_statistics_are_logged(tmp_path):

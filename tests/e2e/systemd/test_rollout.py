@@ -14,7 +14,7 @@ from tests.support.certificates import make_hosts_key
 from tests.support.documents import commands
 from tests.support.gateway import KEY
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 CONFIG = "/etc/elastic-daemon"
 CLIENTS = SimpleNamespace(url="http://127.0.0.1:8080")

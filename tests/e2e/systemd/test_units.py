@@ -22,7 +22,6 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContain
         yield booted
 
 
-@pytest.mark.ci
 def test_device_nodes_are_created_from_inside_the_sandbox(machine: SystemdContainer) -> None:
     """The container cannot load modules, so tests/unit/project/test_units.py checks the settings for that."""
     modprobe = machine.path("/usr/local/bin/nvidia-modprobe")
@@ -35,7 +34,6 @@ def test_device_nodes_are_created_from_inside_the_sandbox(machine: SystemdContai
     assert machine.run("stat", "--format=%A %u", "/dev/node").split() == ["crw-rw-rw-", "1"]
 
 
-@pytest.mark.ci
 def test_start_returns_once_requests_are_served(machine: SystemdContainer) -> None:
     machine.run("systemctl", "start", DAEMON)
     with machine.network():
@@ -48,7 +46,6 @@ def test_start_returns_once_requests_are_served(machine: SystemdContainer) -> No
     assert len(segments.split()) == 2, "the KV pool works in the sandbox"
 
 
-@pytest.mark.ci
 def test_reload_returns_once_it_is_complete(machine: SystemdContainer) -> None:
     before = machine.processes()
     machine.run("systemctl", "reload", DAEMON)
@@ -56,7 +53,6 @@ def test_reload_returns_once_it_is_complete(machine: SystemdContainer) -> None:
     assert machine.processes() == before
 
 
-@pytest.mark.ci
 def test_reload_of_invalid_settings_fails(machine: SystemdContainer) -> None:
     before, settings = machine.processes(), machine.path("/etc/elastic-daemon/elastic-daemon.toml")
     settings.write_text((valid := settings.read_text()) + "hold_timeout = never\n")
@@ -65,7 +61,6 @@ def test_reload_of_invalid_settings_fails(machine: SystemdContainer) -> None:
     assert machine.processes() == before and machine.show("ActiveState") == "active"
 
 
-@pytest.mark.ci
 def test_restart_finishes_running_requests_and_replaces_every_process(machine: SystemdContainer) -> None:
     before = machine.processes()
     with machine.network():
@@ -75,7 +70,6 @@ def test_restart_finishes_running_requests_and_replaces_every_process(machine: S
     assert not machine.events("unplanned_restart")
 
 
-@pytest.mark.ci
 def test_killed_daemon_is_restarted(machine: SystemdContainer) -> None:
     before = machine.processes()
     machine.run("systemctl", "kill", "--kill-whom=main", "--signal=KILL", DAEMON)
@@ -85,7 +79,6 @@ def test_killed_daemon_is_restarted(machine: SystemdContainer) -> None:
         assert_correct_output(machine, max_tokens=5)
 
 
-@pytest.mark.ci
 def test_stop_leaves_no_process(machine: SystemdContainer) -> None:
     machine.run("systemctl", "stop", DAEMON)
     assert machine.show("Result") == "success"

@@ -6,7 +6,7 @@ from tests.e2e.cluster import assert_correct_output
 from tests.e2e.systemd_container import DAEMON, SystemdContainer, require_systemd
 from tests.support import released
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def test_stop_and_start_keeps_the_state(tmp_path):

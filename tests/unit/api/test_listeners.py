@@ -126,7 +126,6 @@ async def limited_server(loop: str) -> AsyncIterator[tuple[int, list[str]]]:
 @pytest.mark.long
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 @pytest.mark.slow
-@pytest.mark.ci
 async def test_idle_connections_are_closed_when_fds_run_low(loop: str) -> None:
     async with limited_server(loop) as (port, log_lines):
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(200)]

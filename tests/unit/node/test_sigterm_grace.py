@@ -47,7 +47,6 @@ assert os.waitpid(fork, 0)[1] == signal.SIGTERM
     ids=["alone", "before the zygote", "after it", "long after it", "its children"],
 )
 @pytest.mark.slow
-@pytest.mark.ci
 def test_rank_exits_unless_zygote_is_signaled_too(actions: str, status: int) -> None:
     output = subprocess.check_output([sys.executable, "-c", PROGRAM.format(actions)], timeout=60)
     assert int(output) == status

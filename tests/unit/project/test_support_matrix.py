@@ -8,6 +8,7 @@ import pytest
 from scripts.support_matrix_doc import CELL_STATES, MANUAL_RUN, SECTIONS, STATUSES, has_run, load_rows, render
 from tests.support.documented_commands import BENCH_COMMAND, import_bench
 from tests.support.documents import ROOT
+from tests.support.junit_summary import read_listed
 
 ROWS = load_rows()
 
@@ -62,4 +63,6 @@ def test_evidence_exists(row):
 def test_each_feature_runs_end_to_end_with_the_vllm_of_gpus(row):
     """CPU ranks have an older vLLM and another model runner, which would hide what only users see."""
     files = [ROOT / name for name in row.evidence if name.startswith(("tests/e2e/", "tests/chaos/"))]
-    assert not files or any("mark.newer_vllm" in file.read_text() for file in files)
+    listed = [ROOT / line.partition("::")[0] for line in read_listed("newer")]
+    in_ci = [file for file in files if any(map(file.is_relative_to, listed))]
+    assert not files or any("mark.newer_vllm" in file.read_text() for file in in_ci)

@@ -104,7 +104,6 @@ def later():
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_installed_version_has_every_symbol(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([str(installed())]) == 0, capsys.readouterr().out
 

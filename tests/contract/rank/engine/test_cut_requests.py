@@ -62,7 +62,6 @@ def test_every_sampling_parameter_is_tested_or_exempt() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_features_change_the_output(results: dict[str, Any]) -> None:
     texts = {feature: "".join(chunk[0] for chunk in chunks["0"]) for feature, chunks in results["undisturbed"].items()}
     scored = ("logprob_token_ids", "logprobs_flat", "logprobs_of_many")

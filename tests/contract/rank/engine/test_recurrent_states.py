@@ -111,7 +111,6 @@ class RecurrentWorld(World):
 @pytest.mark.parametrize("within_steps", [False, True])
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.slow
-@pytest.mark.ci
 def test_requests_start_from_the_right_state_after_aborts(kind, in_flight, within_steps, seed):
     RecurrentWorld(kind, seed, within_steps).live(in_flight)
 

@@ -80,7 +80,6 @@ def assert_all_hold(group: list[RankProcess], placement: Placement) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_move_starts_only_when_all_ranks_have_the_plan(group: list[RankProcess]) -> None:
     for rank in group:
         rank.start("serve")

@@ -29,7 +29,6 @@ pytestmark = pytest.mark.contract
     ],
 )
 @pytest.mark.slow
-@pytest.mark.ci
 def test_compilation_is_reported_and_stack_dumps_still_work(tmp_path, compiler):
     if find_spec(compiler.partition("_")[0]) is None:
         pytest.skip(f"{compiler} comes with vLLM's build for CUDA")

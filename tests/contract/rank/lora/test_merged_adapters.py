@@ -39,7 +39,6 @@ def reports(tmp_path_factory):
 
 @pytest.mark.parametrize("case", COMPARED, ids=COMPARED.values())
 @pytest.mark.slow
-@pytest.mark.ci
 def test_adapter_matches_merged_checkpoint(reports, case):
     report = reports[case]
     assert isinstance(report["adapted"], list) and isinstance(report["merged"], list), report

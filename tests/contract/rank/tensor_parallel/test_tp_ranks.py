@@ -12,12 +12,8 @@ from vllm.config import CUDAGraphMode
 
 from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.config.tensor_parallel import (
-    TESTED_ARCHS,
-    TESTED_MULTIMODAL_ARCHS,
-    TESTED_TRANSFORMERS_ARCHS,
-    check_tp_config,
-)
+from elastic_daemon.settings.tested_models import TESTED_ARCHS, TESTED_MULTIMODAL_ARCHS, TESTED_TRANSFORMERS_ARCHS
+from elastic_daemon.vllm_compat.config.tensor_parallel import check_tp_config
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.multimodal_prompts import READERS
 from tests.contract.rank.same_outputs import assert_same
@@ -53,7 +49,6 @@ def test_all_served_architectures_can_be_compared() -> None:
 
 @pytest.mark.parametrize("family", COMPARED)
 @pytest.mark.slow
-@pytest.mark.ci
 def test_two_ranks_match_stock_vllm(answers: dict[str, Any], family: str) -> None:
     result = answers[f"{family}:{SHARDS}"]
     assert "failed" not in result, result

@@ -128,7 +128,6 @@ def step(name: str, waits: bool = False) -> WorkerRpc:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_steps_sent_before_a_fence_are_skipped(tp_worker: Connection) -> None:
     send(
         tp_worker,

@@ -256,7 +256,6 @@ def test_balancedness_by_hand() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_balance_is_close_to_vllms_with_fewer_moves_and_more_safety() -> None:
     gained = []
     for case in CASES:

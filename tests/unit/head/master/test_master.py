@@ -122,7 +122,6 @@ print("master", held_by(os.getppid()), "supervisor", held_by(os.getpid()))
 
 
 @pytest.mark.slow
-@pytest.mark.ci
 def test_hung_supervisor_is_replaced_but_exiting_one_is_not(socket_dir: Path) -> None:
     supervisor = """
 record.write(b"snapshot")

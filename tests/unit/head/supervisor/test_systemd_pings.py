@@ -134,7 +134,6 @@ def block_in_callback(blocker: Blocker) -> None:
 @pytest.mark.parametrize("program", [supervisor, watchdog])
 @pytest.mark.parametrize("block", [block_in_iteration, block_in_callback])
 @pytest.mark.slow
-@pytest.mark.ci
 async def test_no_ping_while_the_loop_is_blocked_and_other_threads_run(
     program: Callable[..., Any], block: Callable[[Blocker], None], manager: FakeSystemd, tmp_path: Path
 ) -> None:

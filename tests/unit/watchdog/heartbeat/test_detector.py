@@ -52,7 +52,6 @@ def failures(findings: list[Finding]) -> list[Finding]:
     first=FIRST,
 )
 @pytest.mark.slow
-@pytest.mark.ci
 def test_healthy_ranks_are_never_blamed(
     seed: int, ranks: int, work_s: float, slowdown: float, beats_in_wait: bool, first: int
 ) -> None:

@@ -74,7 +74,6 @@ def detect(pages):
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("ahead", [(0, 0), (0, 1), (1, 1), (0, 1, 1), (0, 0, 1)], ids=str)
 @pytest.mark.slow
-@pytest.mark.ci
 def test_hang_is_blamed_on_its_rank_or_on_none(ahead, shards, graphs, granularity):
     group = Group(ahead, shards, graphs, granularity)
     locations = [{"host_at": 1}, *({"device_at": len(STEP) + at} for at in range(len(STEP)))]

@@ -24,7 +24,6 @@ def hangs(group: Group, stopped: bool, regroup: bool) -> Iterator[float]:
 @pytest.mark.parametrize("stopped", [False, True])
 @pytest.mark.parametrize("regroup", [False, True])
 @pytest.mark.slow
-@pytest.mark.ci
 def test_repeated_hangs_do_not_slow_detection(granularity: Granularity, stopped: bool, regroup: bool) -> None:
     group = Group(granularity)
     group.work(60.0)
