@@ -1,7 +1,8 @@
 # See docs/kubernetes.md. With gpusPerNode, the values down to `env` define the group of ranks, and cannot be changed by
 # a rolling update.
 
-# A Hugging Face id, or a directory under /models (see modelCache). With `device: cpu` the default is the bundled model.
+# A Hugging Face id, an s3:// URL, or a directory under /models (see modelCache). With `device: cpu` the default is the
+# bundled model.
 model: ""
 # cuda, or cpu for simulated GPUs.
 device: cuda
@@ -195,8 +196,10 @@ serviceMonitor:
   interval: 5s
   labels: {}
 prometheusRule:
-  # The alerts cover every daemon that a Prometheus scrapes, so enable them in one release.
   enabled: false
+  # `all` covers every daemon that a Prometheus scrapes, so enable it only once. `own` covers this model, and needs
+  # serviceMonitor. `auto` is `own` with aliasInName.
+  scope: auto
   labels: {}
 
 # For heads and workers.
@@ -223,3 +226,5 @@ securityContext:
 
 # The name of the clients' Service and the Lease, and the prefix of other names. Default: the release's name.
 fullnameOverride: ""
+# In a parent chart: the default name is RELEASE-ALIAS instead. Changing either value replaces all objects and keys.
+aliasInName: false

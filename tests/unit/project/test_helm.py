@@ -415,6 +415,8 @@ def test_documented_installations_render() -> None:
     lines = [command.line for command in commands() if re.match(r"helm (install|upgrade)", command.line)]
     assert lines
     for line in lines:
+        if " two-models " in line:  # test_helm_aliases.py writes this chart
+            continue
         _, verb, *arguments = shlex.split(line.replace("$REPOSITORY", "elastic-daemon"))
         # An upgrade adds to the installed values.
         earlier = ("--set", MULTI) if verb == "upgrade" else ()

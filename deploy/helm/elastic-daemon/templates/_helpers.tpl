@@ -1,5 +1,18 @@
+{{/*
+Every name and selector follows from this, so it must never change for the same values. A subchart cannot see whether it
+has siblings, so an alias, which Helm puts in .Chart.Name, counts only on request. `kebabcase` varies with Helm's version.
+*/}}
 {{- define "elastic-daemon.name" -}}
-{{ .Values.fullnameOverride | default .Release.Name }}
+{{- $name := .Release.Name }}
+{{- if .Values.aliasInName }}
+  {{- $whole := print $name "-" .Chart.Name }}
+  {{- $words := regexReplaceAll "([a-z0-9])([A-Z])" $whole "${1}-${2}" | lower }}
+  {{- $name = regexReplaceAll "[^a-z0-9]+" $words "-" | trimSuffix "-" }}
+  {{- if gt (len $name) 53 }}
+    {{- $name = print (trunc 44 $name | trimSuffix "-") "-" (sha256sum $whole | trunc 8) }}
+  {{- end }}
+{{- end }}
+{{- .Values.fullnameOverride | default $name }}
 {{- end }}
 
 {{/* YAML and --set read a tag of digits as a number. */}}
@@ -24,9 +37,22 @@
 http://{{ include "elastic-daemon.name" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}
 {{- end }}
 
-{{/* Not empty if independent pods must agree on the commit of a Hugging Face model. */}}
+{{/* Not empty if independent pods must agree on the commit of a model from Hugging Face or S3. */}}
 {{- define "elastic-daemon.sharesCommit" -}}
 {{- if and (not .Values.gpusPerNode) (gt (int .Values.replicas) 1) .Values.model (not (hasPrefix "/" .Values.model)) }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if the chart creates that account. */}}
+{{- define "elastic-daemon.createsServiceAccount" -}}
+{{- with .Values.serviceAccount }}
+{{- if or .create (and (not .name) (include "elastic-daemon.serviceAccountName" $)) }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if the alerts cover only what the chart's own ServiceMonitors scrape. */}}
+{{- define "elastic-daemon.hasOwnAlerts" -}}
+{{- $scope := .Values.prometheusRule.scope | default "auto" }}
+{{- if or (eq $scope "own") (and (eq $scope "auto") .Values.aliasInName) }}true{{ end }}
 {{- end }}
 
 {{/* Not empty if clients connect through gateways. */}}
@@ -56,7 +82,7 @@ http://{{ include "elastic-daemon.name" . }}-daemon.{{ .Release.Namespace }}.svc
 {{- end }}
 {{- end }}
 
-{{/* Selects all pods of the release. */}}
+{{/* Selects all pods of the release, or of one alias in it. */}}
 {{- define "elastic-daemon.selector" -}}
 app.kubernetes.io/name: elastic-daemon
 app.kubernetes.io/instance: {{ include "elastic-daemon.name" . | quote }}
@@ -73,7 +99,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- $ := first . }}
 {{- $labels := include "elastic-daemon.selector" $ | fromYaml }}
 {{- $_ := set $labels "app.kubernetes.io/managed-by" $.Release.Service }}
-{{- $chart := print $.Chart.Name "-" ($.Chart.Version | replace "+" "_") }}
+{{- $chart := print "elastic-daemon-" ($.Chart.Version | replace "+" "_") }}
 {{- range concat (slice . 2) (list $.Values.commonLabels (dict "app.kubernetes.io/version" $.Chart.AppVersion "helm.sh/chart" $chart)) }}
   {{- $labels = merge $labels (. | default dict) }}
 {{- end -}}

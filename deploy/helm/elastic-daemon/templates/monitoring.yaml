@@ -45,6 +45,16 @@ metadata:
   {{- include "elastic-daemon.metadata" (list . "" .Values.prometheusRule.labels) | nindent 2 }}
 spec:
   {{- $groups := (.Files.Get "files/alerts.yml" | fromYaml).groups }}
+  {{- if include "elastic-daemon.hasOwnAlerts" . }}
+    {{- /* The Prometheus Operator gives these two labels to every target of a ServiceMonitor. */}}
+    {{- $own := printf `namespace="%s",service=~"%s%s"` .Release.Namespace (include "elastic-daemon.name" .) (ternary "(-daemon)?" "" $hasGateways) }}
+    {{- $metric := `\b(up|elastic_\w+|vllm:\w+|http_requests_total|python_info)\b` }}
+    {{- range $groups }}
+      {{- range .rules }}
+        {{- $_ := set . "expr" (regexReplaceAll $metric .expr (print "${1}{" $own "}") | replace "}{" ",") }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
   {{- if .Values.serviceMonitor.enabled }}
     {{- /* Without a leader or a pod there is no target, and so no `up` that could be 0. */}}
     {{- range (first $groups).rules }}

@@ -1,6 +1,6 @@
 {{- $name := include "elastic-daemon.name" . }}
 {{- $account := .Values.serviceAccount }}
-{{- if or $account.create (and (or $account.annotations (include "elastic-daemon.sharesCommit" .)) (not $account.name)) }}
+{{- if include "elastic-daemon.createsServiceAccount" . }}
 {{- $metadata := include "elastic-daemon.metadata" (list . "") | fromYaml }}
 {{- $_ := set $metadata "name" (include "elastic-daemon.serviceAccountName" .) }}
 ---

@@ -25,8 +25,11 @@
 {{- if and .Values.serviceAccount.name .Values.serviceAccount.annotations (not .Values.serviceAccount.create) (not $perNode) }}
   {{- $errors = append $errors "serviceAccount.annotations: an existing account is not changed; set serviceAccount.create=true, or annotate it yourself" }}
 {{- end }}
+{{- if and .Values.prometheusRule.enabled (include "elastic-daemon.hasOwnAlerts" .) (not .Values.serviceMonitor.enabled) }}
+  {{- $errors = append $errors "prometheusRule.scope: alerts for one model need serviceMonitor.enabled; if you scrape in another way, enable them in one alias, with the scope all" }}
+{{- end }}
 {{- if and (not .Values.model) (eq .Values.device "cuda") }}
-  {{- $errors = append $errors "model: required; give a Hugging Face id or a directory, or set device=cpu to try the bundled model" }}
+  {{- $errors = append $errors "model: required; give a Hugging Face id, an s3:// URL or a directory, or set device=cpu to try the bundled model" }}
 {{- end }}
 
 {{- if not $gpus }}
@@ -161,6 +164,41 @@
     {{- end }}
   {{- end }}
 {{- end }}
+
+{{- /*
+Helm lets one subchart's object overwrite another's. All charts of a release get the same .Release, so each records its
+names there. Any other kind of object can clash only if one of these does.
+*/}}
+{{- $objects := list (print "Service " $name) }}
+{{- range $object, $exists := dict
+  "Service %s-daemon" (include "elastic-daemon.hasDaemonService" .) "Service %s-agents" $perNode
+  "Deployment %s" (not $perNode) "Deployment %s-head" $perNode "Deployment %s-worker" $perNode "Deployment %s-gateway" $hasGateways
+  "Lease %s" $perNode "Lease %s-commit" (include "elastic-daemon.sharesCommit" .) "ServiceAccount %s-head" $perNode
+  "ServiceMonitor %s" .Values.serviceMonitor.enabled "ServiceMonitor %s-gateway" (and .Values.serviceMonitor.enabled $hasGateways) }}
+  {{- if $exists }}{{ $objects = append $objects (printf $object $name) }}{{ end }}
+{{- end }}
+{{- $account := print "ServiceAccount " (include "elastic-daemon.serviceAccountName" .) }}
+{{- if include "elastic-daemon.createsServiceAccount" . }}{{ $objects = append $objects $account }}{{ end }}
+{{- $siblings := get .Release "elastic-daemon" | default dict }}
+{{- $_ := set .Release "elastic-daemon" $siblings }}
+{{- range $other := omit $siblings .Template.BasePath }}
+  {{- $clashes := list }}
+  {{- range $objects }}{{ if has . $other.objects }}{{ $clashes = append $clashes . }}{{ end }}{{ end }}
+  {{- with first $clashes }}
+    {{- $clash := printf "%s and %s would both create the %s" $.Chart.Name $other.alias . }}
+    {{- if and (eq . $account) $.Values.serviceAccount.name }}
+      {{- $errors = append $errors (printf "serviceAccount.create: %s; set it in only one" $clash) }}
+    {{- else if or $.Values.aliasInName $.Values.fullnameOverride }}
+      {{- $errors = append $errors (printf "fullnameOverride: %s; give another name to the one that is not installed yet" $clash) }}
+    {{- else }}
+      {{- $errors = append $errors (printf "aliasInName: %s; set it to true for each alias that is not installed yet, or set fullnameOverride" $clash) }}
+    {{- end }}
+  {{- end }}
+  {{- if ne $other.version $.Chart.Version }}
+    {{- $errors = append $errors (printf "dependencies: give %s and %s the same version, because Helm would mix their templates" $.Chart.Name $other.alias) }}
+  {{- end }}
+{{- end }}
+{{- $_ := set $siblings .Template.BasePath (dict "alias" .Chart.Name "version" .Chart.Version "objects" $objects) }}
 
 {{- with $errors }}
   {{- fail (print "invalid values:\n- " (join "\n- " .)) }}
