@@ -12,8 +12,12 @@ from vllm.config import CUDAGraphMode
 
 from elastic_daemon.controller.integrity.audit_vote import audits_agree
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.tested_models import TESTED_ARCHS, TESTED_MULTIMODAL_ARCHS, TESTED_TRANSFORMERS_ARCHS
-from elastic_daemon.vllm_compat.config.tensor_parallel import check_tp_config
+from elastic_daemon.vllm_compat.config.tensor_parallel import (
+    TESTED_ARCHS,
+    TESTED_MULTIMODAL_ARCHS,
+    TESTED_TRANSFORMERS_ARCHS,
+    check_tp_config,
+)
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.multimodal_prompts import READERS
 from tests.contract.rank.same_outputs import assert_same
