@@ -5,7 +5,9 @@
 
 NVML is the simulated driver with eight H200s, and libcuda is a stub that reports no device. Nothing is loaded, but
 everything before the first use of a GPU runs as usual: flag parsing, vLLM's config, expert slots and the front end's
-dry run. A second pass configures each command as a head without ranks does, with no driver at all. Exits with status 1
+dry run. The commands of `elastic-daemon plan` must pass too, and those that it says are refused must be.
+
+A second pass configures each command as a head without ranks does, with no driver at all. Exits with status 1
 if a command's outcome differs from the docs, or if the two passes disagree on a value that the supervisor or the front
 end uses.
 """
@@ -82,7 +84,9 @@ def driver_functions() -> Iterator[str]:
             yield from (name.decode() for name in names)
 
 
-def try_all(attempt: Callable[[Published, Path], int], scratch: Path, models: list[str]) -> int:
+def try_all(
+    attempt: Callable[[Published, Path], int], scratch: Path, models: list[str], *, also_planned: bool = False
+) -> int:
     from elastic_daemon.node.zygote.imports import import_engine
     from elastic_daemon.settings.schema import BUNDLED_MODEL
     from elastic_daemon.telemetry.logs import configure_logging
@@ -101,7 +105,21 @@ def try_all(attempt: Callable[[Published, Path], int], scratch: Path, models: li
                 shutil.copy(file, directory)
     chosen = [command for command in PUBLISHED if not models or command.model in models]
     failed = [command.model for command in chosen if not in_fork(partial(attempt, command, scratch))]
+    if also_planned and GPULESS not in os.environ:
+        failed += list(try_planned(scratch, models))
     return 1 if failed else 0
+
+
+def try_planned(scratch: Path, models: list[str]) -> Iterator[str]:
+    """Yield each model for which the daemon and `plan` disagree. `models` selects by Hugging Face id."""
+    from tests.contract.models.planned_commands import planned_command
+    from tests.support.plans import DISTINCT_MODELS, LAYOUTS
+
+    for name in (name for name in DISTINCT_MODELS if not models or name in models):
+        for command, refusal in filter(None, (planned_command(name, scratch / name, layout) for layout in LAYOUTS)):
+            outcome = f"refused: {refusal}" if refusal else "passes"
+            if not in_fork(partial(configure_one, command, scratch, outcome)):
+                yield name
 
 
 def fake_gpu_properties() -> None:
@@ -141,7 +159,7 @@ def in_fork(attempt: Callable[[], int]) -> bool:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
 
 
-def configure_one(published: Published, scratch: Path) -> int:
+def configure_one(published: Published, scratch: Path, outcome: str = "") -> int:
     """Configure a deployment as `elastic_daemon/node/zygote/model.py` does."""
     from elastic_daemon.errors import ElasticError
     from elastic_daemon.frontend.dry_run import dry_run_app
@@ -149,7 +167,7 @@ def configure_one(published: Published, scratch: Path) -> int:
     from elastic_daemon.node.zygote.imports import require_cuda_uninitialized
     from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 
-    outcome = published.outcome()
+    outcome = outcome or published.outcome()
     print(f"\n{published.model} (GPUs: {published.gpus}): {outcome}", flush=True)
     passes = outcome.startswith("passes")
     try:
@@ -163,6 +181,7 @@ def configure_one(published: Published, scratch: Path) -> int:
                 request.ranks_per_gpu,
                 request.max_ranks,
             ),
+            experimental=request.experimental,
             single_node=request.single_node,
         )
         dry_run_app(deployment)
@@ -207,5 +226,5 @@ def get_head_values(deployment: Deployment) -> dict[str, str]:
 
 if __name__ == "__main__":
     if CHILD in os.environ:
-        sys.exit(try_all(configure_one, Path(os.environ[CHILD]), sys.argv[1:]))
+        sys.exit(try_all(configure_one, Path(os.environ[CHILD]), sys.argv[1:], also_planned=True))
     sys.exit(main(also_gpuless=True))

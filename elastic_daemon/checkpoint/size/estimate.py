@@ -111,12 +111,12 @@ def read_model_size(
 
 def load_text_config(directory: Path, overrides: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the normalized config.json, including ModelOpt's quantization. Raises ConfigError."""
-    if (config := _read_json_object(path := directory / "config.json")) is None:
+    if (config := read_json_object(path := directory / "config.json")) is None:
         raise ConfigError(f"{path} does not exist: MODEL must be a directory with a config.json")
     config = normalize_config(_apply_overrides(config, overrides or {}))
     if (
         not config.get("quantization_config")
-        and (modelopt := _read_json_object(directory / QUANTIZATION_FILE)) is not None
+        and (modelopt := read_json_object(directory / QUANTIZATION_FILE)) is not None
     ):
         if not isinstance(quantization := modelopt.get("quantization"), dict):
             raise ConfigError(f"{directory / QUANTIZATION_FILE} has no `quantization` object")
@@ -124,7 +124,7 @@ def load_text_config(directory: Path, overrides: Mapping[str, Any] | None = None
     return config
 
 
-def _read_json_object(path: Path) -> dict[str, Any] | None:
+def read_json_object(path: Path) -> dict[str, Any] | None:
     """Return a file's JSON object, or None if the file does not exist. Raises ConfigError."""
     try:
         content = json.loads(path.read_bytes())
@@ -211,12 +211,12 @@ def vllm_weight_files(directory: Path, load_format: str) -> list[Path]:
 
 def indexed_files(directory: Path, index: str = INDEX_FILE) -> set[str]:
     """Return the file names in the safetensors index, if there is one."""
-    return set((_read_json_object(directory / index) or {}).get("weight_map", {}).values())
+    return set((read_json_object(directory / index) or {}).get("weight_map", {}).values())
 
 
 def indexed_bytes(directory: Path) -> float:
     """Return the total weight size in the safetensors index, or 0 without an index."""
-    if not (index := _read_json_object(directory / INDEX_FILE)):
+    if not (index := read_json_object(directory / INDEX_FILE)):
         return 0.0
     try:
         return float(index["metadata"]["total_size"])

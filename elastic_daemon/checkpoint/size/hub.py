@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from elastic_daemon.checkpoint.size.estimate import INDEX_FILE, QUANTIZATION_FILE, TensorSize
+from elastic_daemon.checkpoint.size.traits import PROCESSOR_FILES
 from elastic_daemon.errors import ConfigError, missing_engine_error
 
 HUB_ID: Final = re.compile(r"\w[\w.-]*/[\w.-]+")
@@ -24,7 +25,7 @@ def download_config(model: str, revision: str | None) -> Path:
         raise missing_engine_error(error) from error
     try:
         with disable_progress_bars():
-            files = ["config.json", INDEX_FILE, QUANTIZATION_FILE]
+            files = ["config.json", INDEX_FILE, QUANTIZATION_FILE, *PROCESSOR_FILES]
             return Path(snapshot_download(model, revision=revision, allow_patterns=files))
     except Exception as error:  # from the Hub, the network or the disk
         reason = _one_line(error)

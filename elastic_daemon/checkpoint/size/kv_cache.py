@@ -4,6 +4,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from elastic_daemon.checkpoint.size.compressed_kv_cache import (
+    CompressedKvCacheSize,
+    estimate_compressed_kv_cache,
+    is_compressed,
+)
 from elastic_daemon.checkpoint.size.config_fields import has_indexer
 
 UNKNOWN_LAYOUT_KEYS: Final = (
@@ -28,9 +33,13 @@ class KvCacheSize:
     window: int = 0
     state_bytes: float = 0.0
 
-    def bytes_for(self, tokens: int, batched_tokens: int) -> float:
-        """Return a request's bytes. As in vLLM's own figure, a window also holds the tokens of a step."""
-        windowed = min(tokens, self.window - 1 + batched_tokens)
+    @property
+    def has_window(self) -> bool:
+        return self.window > 0
+
+    def bytes_for(self, tokens: int, in_flight_tokens: int) -> float:
+        """Return a request's bytes. As in vLLM's own figure, a window also holds the tokens of the running steps."""
+        windowed = min(tokens, self.window - 1 + in_flight_tokens)
         return tokens * self.bytes_per_token + windowed * self.window_bytes_per_token + self.state_bytes
 
 
@@ -40,12 +49,16 @@ def stores_fp8_kv(config: Mapping[str, Any]) -> bool:
     return settings.get("kv_cache_quant_algo") == "FP8" or (settings.get("kv_cache_scheme") or {}).get("num_bits") == 8
 
 
-def estimate_kv_cache(config: Mapping[str, Any], shards: int, value_bytes: int) -> KvCacheSize | None:
+def estimate_kv_cache(
+    config: Mapping[str, Any], shards: int, value_bytes: int
+) -> KvCacheSize | CompressedKvCacheSize | None:
     """Return None if the configuration does not tell. `shards` is the TP size."""
-    if any(map(config.get, UNKNOWN_LAYOUT_KEYS)):
-        return None
     full = windowed = state = 0.0
     try:
+        if is_compressed(config):
+            return estimate_compressed_kv_cache(config)
+        if any(map(config.get, UNKNOWN_LAYOUT_KEYS)):
+            return None
         for layer, kind in enumerate(_layer_kinds(config)):
             if kind == LINEAR_LAYER:
                 state += _linear_state_bytes(config) / shards

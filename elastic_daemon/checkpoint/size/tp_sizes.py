@@ -26,13 +26,16 @@ def valid_tp_sizes(config: TextConfig, shards: int) -> tuple[int, ...]:
     return tuple(size for size in range(shards, 0, -1) if shards % size == 0 or _is_valid_tp_size(config, size))
 
 
+def find_undivided_heads(config: TextConfig, tp_size: int) -> str | None:
+    """Return a field that counts heads which `tp_size` GPUs cannot share, if there is one."""
+    counts = {name: size for name, size in config.items() if isinstance(size, int) and HEAD_COUNT_PATTERN.search(name)}
+    undivided = (name for name, size in counts.items() if size > 0 and size % tp_size)
+    return next((name for name in undivided if not name.endswith(KV_HEADS_KEY) or tp_size % counts[name]), None)
+
+
 def _is_valid_tp_size(config: TextConfig, tp_size: int) -> bool:
     sizes = {name: size for name, size in config.items() if isinstance(size, int) and size > 0}
-    if not {"num_attention_heads", "vocab_size"} <= sizes.keys():
+    if not {"num_attention_heads", "vocab_size"} <= sizes.keys() or find_undivided_heads(config, tp_size):
         return False
     sizes["vocab_size"] = math.ceil(sizes["vocab_size"] / VOCAB_PADDING) * VOCAB_PADDING
-    return all(
-        size % tp_size == 0 or (name.endswith(KV_HEADS_KEY) and tp_size % size == 0)
-        for name, size in sizes.items()
-        if name in ("vocab_size", "intermediate_size", *NUM_EXPERTS_KEYS) or HEAD_COUNT_PATTERN.search(name)
-    )
+    return all(sizes.get(name, 0) % tp_size == 0 for name in ("vocab_size", "intermediate_size", *NUM_EXPERTS_KEYS))

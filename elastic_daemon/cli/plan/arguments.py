@@ -37,7 +37,7 @@ examples:
                       --data-parallel-size 16 --gpu-memory 80 --json
   elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80
   elastic-daemon plan ./model --data-parallel-size 8 --gpu-memory 80 --autoscale-min-ranks 4 --trace load.csv
-exit status: 0 a deployment is recommended; 1 nothing fits; 2 invalid arguments
+exit status: 0 a deployment is recommended; 1 nothing fits, or serve would refuse it; 2 invalid arguments
 """
 
 
@@ -60,12 +60,13 @@ def _add_serve_arguments(parser: argparse.ArgumentParser) -> None:
     add("--ranks-per-host", type=int, metavar="R", help="ranks per worker node (default: --local-ranks, or all)")
     add("--local-ranks", type=int, metavar="L", help="ranks on the head node")
     add("--survive-hosts", type=int, metavar="K", help="node losses to survive (default: 1 with several nodes)")
-    add("--survive-losses", type=int, metavar="K", help="rank losses to survive (default: chosen by availability)")
+    add("--survive-losses", type=int, metavar="K", help="rank losses to survive (default: 1, or more if cheap)")
     add("--max-model-len", type=_parse_tokens, metavar="N", help="tokens per request (default: the model's, or fewer)")
     add("--max-num-batched-tokens", type=_parse_tokens, metavar="N", help="tokens per step (default: vLLM's, or fewer)")
     add("--kv-cache-dtype", choices=("auto", *KV_VALUE_BYTES), default="auto", help="default: %(default)s")
     pool_help = "host memory per rank for the KV pool (default: auto, which is off on GPUs)"
     add("--kv-pool-size", type=_parse_pool_gib, default="auto", metavar="auto|off|GIB", help=pool_help)
+    add("--experimental", action="store_true", help="accept an untested weight format or tensor parallelism")
     add("--revision", help="a branch, tag or commit of a Hugging Face model")
 
 

@@ -5,20 +5,24 @@ import math
 import shlex
 from typing import Any, Final
 
+from elastic_daemon.checkpoint.size.traits import ModelTraits
 from elastic_daemon.cli.plan.layout import Layout
 from elastic_daemon.cli.plan.memory import HostMemory
 from elastic_daemon.cli.plan.recommendation import Recommendation
 from elastic_daemon.cli.plan.redundancy import GIB
+from elastic_daemon.cli.plan.refusals import is_experimental
 
 START_TIMEOUT_S: Final = 1800
 """A first start compiles kernels, and a large model can take minutes to show progress."""
 
 HEAD_ADDRESS: Final = "HEAD_IP:7700"
 
+type Flags = dict[str, object]
 
-def make_serve_command(args: argparse.Namespace, layout: Layout, chosen: Recommendation) -> str:
+
+def make_serve_command(args: argparse.Namespace, layout: Layout, chosen: Recommendation, common: Flags) -> str:
     goal = chosen.goal
-    flags: dict[str, object] = {"--device": "cuda", "--data-parallel-size": layout.ranks}
+    flags: Flags = {"--device": "cuda", "--data-parallel-size": layout.ranks}
     if layout.shards > 1:
         flags["--tensor-parallel-size"] = layout.shards
     flags |= {"--survive-hosts": goal.hosts} if goal.hosts else {"--survive-losses": goal.losses}
@@ -27,16 +31,16 @@ def make_serve_command(args: argparse.Namespace, layout: Layout, chosen: Recomme
         flags |= {"--hosts-listen": HEAD_ADDRESS, "--hosts-key": "hosts.pem"}
     if layout.min_ranks < layout.ranks:
         flags |= {"--autoscale": "on", "--autoscale-min-ranks": layout.min_ranks}
-    flags |= {"--start-timeout": START_TIMEOUT_S, **_common_flags(args, chosen)}
+    flags |= {"--start-timeout": START_TIMEOUT_S, **common}
     words = (str(word) for flag in flags.items() for word in flag if word is not None)
     return shlex.join(("elastic-daemon", "serve", args.model or "MODEL", *words))
 
 
 def make_helm_values(
-    args: argparse.Namespace, layout: Layout, chosen: Recommendation, host: HostMemory
+    args: argparse.Namespace, layout: Layout, chosen: Recommendation, flags: Flags, host: HostMemory
 ) -> dict[str, Any] | None:
     """Return None for what the chart does not run, such as unequal nodes, or several that cannot lose one."""
-    goal, shards, flags = chosen.goal, layout.shards, _common_flags(args, chosen)
+    goal, shards = chosen.goal, layout.shards
     values: dict[str, Any] = {"model": args.model or "MODEL", "gpus": layout.ranks * shards}
     if shards > 1:
         values["tensorParallelSize"] = shards
@@ -53,12 +57,17 @@ def make_helm_values(
     return values | {"worker": {"resources": {"requests": requests}}}
 
 
-def _common_flags(args: argparse.Namespace, chosen: Recommendation) -> dict[str, object]:
+def make_common_flags(args: argparse.Namespace, chosen: Recommendation, traits: ModelTraits) -> Flags:
+    """Return the flags that the command and the chart share."""
     capacity = chosen.capacity
-    flags: dict[str, object] = {"--max-model-len": capacity.max_model_len} if capacity.max_model_len else {}
+    flags: Flags = {"--max-model-len": capacity.max_model_len} if capacity.max_model_len else {}
     flags["--max-num-batched-tokens"] = capacity.batched_tokens
     if args.kv_cache_dtype != "auto":
         flags["--kv-cache-dtype"] = args.kv_cache_dtype
     if args.kv_pool_size:
-        flags |= {"--kv-pool-size": f"{args.kv_pool_size:g}", "--experimental": None}
+        flags["--kv-pool-size"] = f"{args.kv_pool_size:g}"
+    if is_experimental(args):
+        flags["--experimental"] = None
+    if traits.has_custom_code:
+        flags["--trust-remote-code"] = None
     return flags | ({"--revision": args.revision} if args.revision else {})

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
+from elastic_daemon.checkpoint.size.compressed_kv_cache import CompressedKvCacheSize
 from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.checkpoint.size.kv_cache import KvCacheSize
 from elastic_daemon.checkpoint.size.moe_workspace import DEFAULT_BATCHED_TOKENS, MAX_WORKSPACE_FRACTION, MoeWorkspace
@@ -25,9 +26,12 @@ class Workload:
     """The sizes that requests depend on. None means unknown, or for `batched_tokens` that the plan chooses it."""
 
     workspace: MoeWorkspace | None
-    kv_cache: KvCacheSize | None
+    kv_cache: KvCacheSize | CompressedKvCacheSize | None
+    has_16_bit_kv: bool
     max_model_len: int | None
     batched_tokens: int | None
+    min_batched_tokens: int
+    steps_in_flight: int
 
 
 @dataclass(frozen=True)
@@ -52,15 +56,27 @@ class RankCapacity:
         return None if self.requests is None else ranks * int(self.requests)  # a request cannot span ranks
 
 
-def estimate_capacity(option: RedundancyOption, gpu_bytes: float, workload: Workload) -> RankCapacity:
-    workspace, length = workload.workspace, workload.max_model_len
-    default = next(tokens for gib, tokens in DEFAULT_BATCHED_TOKENS.items() if gpu_bytes >= gib * GIB)
-    reduced = workspace.reduce_tokens_to_fit(default, MAX_WORKSPACE_FRACTION * option.kv_bytes) if workspace else None
-    tokens = workload.batched_tokens or reduced or default
-    workspace_bytes = workspace.bytes_for(tokens) if workspace else 0
-    cache_bytes = max(0.0, option.kv_bytes - workspace_bytes - min(RESERVED_BYTES, MAX_RESERVED_FRACTION * gpu_bytes))
-    requests = cache_bytes / workload.kv_cache.bytes_for(length, tokens) if workload.kv_cache and length else None
-    return RankCapacity(tokens, tokens == reduced, workspace_bytes, cache_bytes, requests, length)
+def choose_batched_tokens(left_bytes: float, gpu_bytes: float, workload: Workload) -> int:
+    """Return the user's step size, or else the largest one about which the daemon does not warn."""
+    default, workspace = _default_batched_tokens(gpu_bytes), workload.workspace
+    reduced = workspace.reduce_tokens_to_fit(default, MAX_WORKSPACE_FRACTION * left_bytes) if workspace else None
+    return workload.batched_tokens or max(reduced or default, workload.min_batched_tokens)
+
+
+def _default_batched_tokens(gpu_bytes: float) -> int:
+    return next(tokens for gib, tokens in DEFAULT_BATCHED_TOKENS.items() if gpu_bytes >= gib * GIB)
+
+
+def estimate_capacity(
+    left_bytes: float, gpu_bytes: float, workload: Workload, length: int | None, step_tokens: int
+) -> RankCapacity:
+    """`left_bytes` is what the weights leave on a GPU, and `length` is the context."""
+    workspace_bytes = workload.workspace.bytes_for(step_tokens) if workload.workspace else 0
+    cache_bytes = max(0.0, left_bytes - workspace_bytes - min(RESERVED_BYTES, MAX_RESERVED_FRACTION * gpu_bytes))
+    in_flight = workload.steps_in_flight * step_tokens
+    requests = cache_bytes / workload.kv_cache.bytes_for(length, in_flight) if workload.kv_cache and length else None
+    is_reduced = workload.batched_tokens is None and step_tokens < _default_batched_tokens(gpu_bytes)
+    return RankCapacity(step_tokens, is_reduced, workspace_bytes, cache_bytes, requests, length)
 
 
 @dataclass(frozen=True)

@@ -1,22 +1,44 @@
-"""Chooses the deployment that `plan` recommends."""
+"""Chooses the deployment that `plan` recommends.
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+In order of importance: surviving a rank, surviving a node, the model's full context, large steps, and further losses.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
 from elastic_daemon.checkpoint.size.estimate import ModelSize
+from elastic_daemon.checkpoint.size.tp_sizes import TextConfig, valid_tp_sizes
 from elastic_daemon.cli.plan.layout import Goal, Layout
-from elastic_daemon.cli.plan.memory import RankCapacity, Workload, estimate_capacity
+from elastic_daemon.cli.plan.memory import RankCapacity, Workload, choose_batched_tokens, estimate_capacity
 from elastic_daemon.cli.plan.redundancy import (
+    MEMORY_UTILIZATION,
     MIN_KV_FRACTION,
     FailureModel,
     RedundancyOption,
     option_for_losses,
-    recommend_option,
 )
 
 MIN_MODEL_LEN: Final = 4096
 """The model's own length is not reduced further."""
+
+USEFUL_MODEL_LEN: Final = 32768
+"""Unless it is asked to, `plan` gives up no more context than this for redundancy. It is also the context of a model
+whose KV cache has an unknown size."""
+
+CONTEXT_HEADROOM: Final = 1.05
+"""Requests that must fit if `plan` chooses the context. vLLM does not start with less than one, and this is an
+estimate."""
+
+MIN_STEP_TOKENS, MIN_GROUP_STEP_TOKENS = 2048, 16384
+"""Steps are halved at most until they reach one of these, for a rank or for all ranks together."""
+
+WORKSPACE_FRACTION: Final = 0.25
+"""Steps are halved while their workspace takes more of what the weights leave, or while the context does not fit."""
+
+DOWNTIME_S_PER_KV_PERCENT: Final = 60
+"""Each loss after the first must save this much downtime a year for each percent of the KV cache that it costs."""
 
 
 @dataclass(frozen=True)
@@ -25,17 +47,26 @@ class Recommendation:
     option: RedundancyOption
     capacity: RankCapacity
 
+    @property
+    def is_fault_tolerant(self) -> bool:
+        """Whether the whole group serves on after losing a rank. Rounding can provide that without a goal."""
+        return self.option.survivable_losses > 0
+
 
 @dataclass(frozen=True)
 class Planner:
-    """If `may_shorten`, the user has not chosen `max_model_len`."""
+    """`read_workload` takes the ranks and the TP size. If `may_shorten`, the user has not chosen `max_model_len`."""
 
     model: ModelSize
     layout: Layout
     gpu_bytes: float
     failures: FailureModel
-    workload: Workload
+    read_workload: Callable[[int, int], Workload]
     may_shorten: bool
+
+    @cached_property
+    def workload(self) -> Workload:
+        return self.read_workload(self.layout.ranks, self.layout.shards)
 
     def size(self, goal: Goal) -> Recommendation:
         """Size the slots as `serve` does: for the losses, and for the ranks that autoscaling may remove."""
@@ -45,30 +76,84 @@ class Planner:
         return Recommendation(goal, option, self.estimate_capacity(option))
 
     def estimate_capacity(self, option: RedundancyOption) -> RankCapacity:
-        workload = self.workload
-        while not (capacity := estimate_capacity(option, self.gpu_bytes, workload)).fits:
-            length = workload.max_model_len or 0
-            if not (self.may_shorten and capacity.kv_cache_bytes) or length <= MIN_MODEL_LEN:
-                break
-            workload = replace(workload, max_model_len=2 ** ((length - 1).bit_length() - 1))
+        """Take the longest context that fits, and then the largest steps. If none fits, neither does the result."""
+        needed = CONTEXT_HEADROOM if self.may_shorten else 1
+        for length in self._lengths():
+            for tokens in self._step_sizes(option):
+                capacity = estimate_capacity(option.kv_bytes, self.gpu_bytes, self.workload, length, tokens)
+                if capacity.fits and (capacity.requests is None or capacity.requests >= needed):
+                    return capacity
         return capacity
+
+    def _lengths(self) -> Iterator[int | None]:
+        length = self.workload.max_model_len
+        if length and self.may_shorten and self.workload.kv_cache is None:
+            length = min(length, USEFUL_MODEL_LEN)
+        yield length
+        while length and self.may_shorten and length > MIN_MODEL_LEN:
+            yield (length := 2 ** ((length - 1).bit_length() - 1))
+
+    def _step_sizes(self, option: RedundancyOption) -> Iterator[int]:
+        workload, tokens = self.workload, choose_batched_tokens(option.kv_bytes, self.gpu_bytes, self.workload)
+        lowest = max(workload.min_batched_tokens, min(MIN_STEP_TOKENS, MIN_GROUP_STEP_TOKENS / self.layout.ranks))
+        while workload.batched_tokens is None and tokens > lowest:
+            if not workload.workspace or workload.workspace.bytes_for(tokens) <= WORKSPACE_FRACTION * option.kv_bytes:
+                yield tokens
+            tokens //= 2
+        yield tokens
 
     def size_for_node_loss(self) -> Recommendation | None:
         """Return None if one node can have all ranks."""
         node = self.layout.largest_node
         return self.size(Goal(node, 1)) if node < self.layout.min_ranks else None
 
-    def recommend(self, requested: Goal | None, options: Sequence[RedundancyOption]) -> Recommendation | None:
-        """Prefer the request, then surviving a node, and then the availability of `options`. None if nothing fits."""
+    def recommend(self, requested: Goal | None) -> Recommendation | None:
+        """Return None if nothing fits, or not what was `requested`."""
         if requested is not None:
-            return chosen if (chosen := self.size(requested)).capacity.fits else None
-        if (node_loss := self.size_for_node_loss()) is not None and self._is_comfortable(node_loss):
-            return node_loss
-        if self.layout.min_ranks < self.layout.ranks:  # each further loss costs far more at the minimum size
+            chosen = self.size(requested)
+        elif (node_loss := self.size_for_node_loss()) is not None and self._is_comfortable(node_loss):
+            chosen = node_loss
+        elif self.layout.min_ranks < self.layout.ranks:  # each further loss costs far more at the minimum size
             chosen = self.size(Goal(min(1, self.layout.min_ranks - 1)))
-            return chosen if chosen.capacity.fits else None
-        best = recommend_option([one for one in options if self.estimate_capacity(one).fits], self.gpu_bytes)
-        return None if best is None else self.size(Goal(best.survive_losses))
+        else:
+            chosen = self._size_for_all_it_survives(0)
+            while (more := self._size_for_next_loss(chosen)) is not None and self._is_worthwhile(chosen, more):
+                chosen = more
+        return chosen if chosen.capacity.fits else None
+
+    def _size_for_all_it_survives(self, losses: int) -> Recommendation:
+        sized = self.size(Goal(losses))
+        return Recommendation(Goal(sized.option.survivable_losses), sized.option, sized.capacity)
+
+    def _size_for_next_loss(self, sized: Recommendation) -> Recommendation | None:
+        losses = sized.goal.losses + 1
+        return self._size_for_all_it_survives(losses) if losses < self.layout.ranks else None
 
     def _is_comfortable(self, sized: Recommendation) -> bool:
-        return sized.capacity.fits and sized.option.kv_bytes >= MIN_KV_FRACTION * self.gpu_bytes
+        capacity, useful = sized.capacity, min(self.workload.max_model_len or 0, USEFUL_MODEL_LEN)
+        has_room = sized.option.kv_bytes >= MIN_KV_FRACTION * self.gpu_bytes
+        return capacity.fits and has_room and (capacity.max_model_len or 0) >= useful
+
+    def _is_worthwhile(self, fewer: Recommendation, more: Recommendation) -> bool:
+        if not self._is_comfortable(more):
+            return False
+        if not fewer.is_fault_tolerant:
+            return True
+        if (
+            fewer.option.no_capacity <= fewer.option.pauses
+            or more.capacity.max_model_len != fewer.capacity.max_model_len
+        ):
+            return False
+        percent = 100 * (1 - more.option.kv_bytes / fewer.option.kv_bytes)
+        saved_s = fewer.option.downtime_s_per_year - more.option.downtime_s_per_year
+        return saved_s >= DOWNTIME_S_PER_KV_PERCENT * percent
+
+    def list_restart_sizes(self, capacity: RankCapacity, config: TextConfig) -> list[int]:
+        """Return the smaller TP sizes at which a single rank still has room for its context and its steps."""
+        weights, sizes = self.model.bytes_with(self.model.experts), []
+        for size in valid_tp_sizes(config, self.layout.shards)[1:]:
+            left, workload = MEMORY_UTILIZATION * self.gpu_bytes - weights / size, self.read_workload(1, size)
+            smaller = estimate_capacity(left, self.gpu_bytes, workload, capacity.max_model_len, capacity.batched_tokens)
+            if left >= MIN_KV_FRACTION * self.gpu_bytes and smaller.fits:
+                sizes.append(size)
+        return sizes

@@ -5,12 +5,11 @@ The service is down while the remaining ranks cannot hold every expert, and duri
 """
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from elastic_daemon.checkpoint.size.estimate import ModelSize
-from elastic_daemon.checkpoint.size.tp_sizes import EMPTY_CONFIG, TextConfig, valid_tp_sizes
 from elastic_daemon.cli.plan.arguments import DEFAULT_MTBF_HOURS, DEFAULT_RECOVERY_S, DEFAULT_REPAIR_HOURS
 from elastic_daemon.controller.placement import (
     PlacementError,
@@ -92,11 +91,8 @@ class RestartEstimate:
     seconds: float
 
 
-def estimate_restart(
-    model: ModelSize, gpu_bytes: float, shards: int, config: TextConfig = EMPTY_CONFIG
-) -> RestartEstimate:
+def estimate_restart(model: ModelSize, shards: int, gpus: int | None) -> RestartEstimate:
     weights = model.bytes_with(model.experts)
-    gpus = max(_smaller_tp_sizes(weights, shards, gpu_bytes, config), default=None)
     return RestartEstimate(gpus, math.ceil(weights / (gpus or shards) / WEIGHT_LOAD_BYTES_PER_S))
 
 
@@ -106,17 +102,18 @@ def list_options(
     gpu_bytes: float,
     failures: FailureModel,
     shards: int = 1,
-    config: TextConfig = EMPTY_CONFIG,
+    min_shards: int | None = None,
 ) -> list[RedundancyOption]:
     """Return one option per slot count, from no redundancy up to the first option that does not fit.
 
-    `shards` is the TP size. Raises PlacementError if a count or the memory size is not positive.
+    `shards` is the TP size, and `min_shards` the smallest at which a single rank can restart. Raises PlacementError if
+    a count or the memory size is not positive.
     """
     if min(ranks, shards) < 1 or not gpu_bytes > 0:
         raise PlacementError(f"cannot serve on {ranks * shards} GPUs with {gpu_bytes / GIB:g} GiB each")
     options: list[RedundancyOption] = []
     for slots in dict.fromkeys(_required_slots(model, ranks, losses, shards) for losses in range(ranks)):
-        options.append(_build_option(model, ranks, slots, gpu_bytes, failures, shards, config))
+        options.append(_build_option(model, ranks, slots, gpu_bytes, failures, shards, min_shards))
         if not options[-1].fits or len(options) == MAX_OPTIONS:
             break
     return options
@@ -126,33 +123,26 @@ def option_for_losses(
     model: ModelSize, ranks: int, losses: int, gpu_bytes: float, failures: FailureModel, shards: int = 1
 ) -> RedundancyOption:
     slots = _required_slots(model, ranks, losses, shards)
-    return _build_option(model, ranks, slots, gpu_bytes, failures, shards, EMPTY_CONFIG)
+    return _build_option(model, ranks, slots, gpu_bytes, failures, shards, None)
 
 
 def _required_slots(model: ModelSize, ranks: int, losses: int, shards: int) -> int:
     return evenly_shared(slots_per_rank(model.experts, ranks, losses), shards)
 
 
-def recommend_option(options: Sequence[RedundancyOption], gpu_bytes: float) -> RedundancyOption | None:
-    """Recommend one of the options that leave `MIN_KV_FRACTION` of the memory, or None if there are none.
-
-    This is the least redundant option whose downtime is dominated by recoveries, as more redundancy then hardly helps.
-    Failing that, it is the most redundant one.
-    """
-    feasible = [option for option in options if option.kv_bytes >= MIN_KV_FRACTION * gpu_bytes]
-    sufficient = [option for option in feasible if option.no_capacity <= option.pauses]
-    return next(iter(sufficient or feasible[-1:]), None)
-
-
 def _build_option(
-    model: ModelSize, ranks: int, slots: int, gpu_bytes: float, failures: FailureModel, shards: int, config: TextConfig
+    model: ModelSize,
+    ranks: int,
+    slots: int,
+    gpu_bytes: float,
+    failures: FailureModel,
+    shards: int,
+    min_shards: int | None,
 ) -> RedundancyOption:
     weights = model.bytes_with(slots) / shards
     losses = survivable_losses(model.experts, ranks, slots)
     needed = minimum_ranks(model.experts, slots) * shards  # the healthy GPUs of lost ranks form new ranks
-    if ranks == 1:
-        needed = min(_smaller_tp_sizes(weights * shards, shards, gpu_bytes, config), default=shards)
-    no_capacity, pauses = expected_downtime(ranks * shards, needed, failures)
+    no_capacity, pauses = expected_downtime(ranks * shards, min_shards or needed, failures)
     return RedundancyOption(
         survive_losses=losses,
         slots_per_rank=slots,
@@ -166,12 +156,7 @@ def _build_option(
     )
 
 
-def _smaller_tp_sizes(rank_bytes: float, shards: int, gpu_bytes: float, config: TextConfig) -> list[int]:
-    """Return the TP sizes below `shards` at which a single rank still fits."""
-    budget = (MEMORY_UTILIZATION - MIN_KV_FRACTION) * gpu_bytes
-    return [size for size in valid_tp_sizes(config, shards)[1:] if rank_bytes / size < budget]
-
-
+@lru_cache(maxsize=4096)
 def expected_downtime(gpus: int, needed: int, failures: FailureModel) -> tuple[float, float]:
     """Return the expected fractions of time with fewer than `needed` healthy GPUs, and in recovery pauses."""
     states = failed_gpu_distribution(gpus, failures)

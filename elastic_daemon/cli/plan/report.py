@@ -4,9 +4,11 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from elastic_daemon.checkpoint.size.traits import ModelTraits
 from elastic_daemon.cli.plan.autoscaling import AutoscalePlan
 from elastic_daemon.cli.plan.layout import Goal
 from elastic_daemon.cli.plan.memory import HostMemory, KvPoolEstimate, RankCapacity
+from elastic_daemon.cli.plan.more_gpus import RanksNeeded
 from elastic_daemon.cli.plan.recommendation import Planner, Recommendation
 from elastic_daemon.cli.plan.redundancy import RedundancyOption, RestartEstimate
 
@@ -20,12 +22,15 @@ class Launch:
 
 @dataclass(frozen=True)
 class Plan:
-    """`chosen` and `launch` are None if nothing fits, or not what was `requested`."""
+    """`chosen` and `launch` are None if nothing fits, or not what was `requested`, or if there is a `refusal`."""
 
     planner: Planner
+    traits: ModelTraits
     options: Sequence[RedundancyOption]
     requested: Goal | None
     chosen: Recommendation | None
+    refusal: str | None
+    ranks_needed: RanksNeeded
     restart: RestartEstimate | None
     kv_pool: KvPoolEstimate
     autoscale: AutoscalePlan | None
@@ -45,6 +50,9 @@ def to_json(plan: Plan) -> dict[str, Any]:
         "model": asdict(planner.model),
         "failures": asdict(planner.failures),
         "options": [_option_to_json(planner, option) for option in plan.options],
+        "refusal": plan.refusal,
+        "fault_tolerant": chosen and chosen.is_fault_tolerant,
+        "ranks_needed": asdict(plan.ranks_needed),
         "recommended_survive_losses": chosen and chosen.goal.losses,
         "recommended_survive_hosts": chosen and chosen.goal.hosts,
         "recommended_max_num_batched_tokens": reduced,

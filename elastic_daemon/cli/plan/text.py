@@ -11,6 +11,7 @@ from rich.text import Text
 from elastic_daemon.cli.console import escaped_text, format_duration
 from elastic_daemon.cli.plan.autoscaling import describe_saving
 from elastic_daemon.cli.plan.launch import HEAD_ADDRESS
+from elastic_daemon.cli.plan.layout import Goal
 from elastic_daemon.cli.plan.recommendation import Recommendation
 from elastic_daemon.cli.plan.redundancy import GIB, RedundancyOption, RestartEstimate
 from elastic_daemon.cli.plan.report import Launch, Plan
@@ -21,6 +22,9 @@ WARNING: Final = "bold red"
 
 
 def render_plan(plan: Plan) -> Iterator[Text | Table]:
+    if plan.refusal is not None:
+        yield escaped_text(f"serve would refuse this: {plan.refusal}")
+        return
     model, layout, failures = plan.planner.model, plan.planner.layout, plan.planner.failures
     yield Text(
         f"{model.experts} experts in {model.layers} layers, {model.expert_bytes / MIB:,.3g} MiB each, "
@@ -35,17 +39,21 @@ def render_plan(plan: Plan) -> Iterator[Text | Table]:
     yield _options_table(plan)
     yield Text()
     if plan.chosen is None:
-        yield _describe_failure(plan)
+        yield from _describe_failure(plan)
     elif plan.restart is not None:
         yield _describe_restart(plan.restart, layout.shards, failures.recovery_s)
+        yield from _describe_way_to_fault_tolerance(plan)
+    elif plan.chosen.is_fault_tolerant:
+        yield from _describe_choice(plan, plan.chosen)
     else:
-        yield _describe_choice(plan.chosen)
+        yield Text("no fault tolerance: serving stops when any GPU fails, until it is repaired or replaced", WARNING)
+        yield from _describe_way_to_fault_tolerance(plan)
     yield from _describe_node_loss(plan)
     yield from _describe_autoscaling(plan)
     if plan.chosen is not None and plan.launch is not None:
         yield from _describe_capacity(plan, plan.chosen)
         yield from _describe_host_memory(plan, plan.launch)
-        yield from _describe_launch(plan.launch, layout.nodes > 1)
+        yield from _describe_launch(plan, plan.launch)
 
 
 def _select_rows(plan: Plan) -> list[RedundancyOption]:
@@ -59,7 +67,7 @@ def _options_table(plan: Plan) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for column in (
         *("survive losses", "slots per rank", "redundant experts", "weights GiB", "left GiB"),
-        *("expert safety", "KV cache tokens", "availability", "down per year"),
+        *("expert safety", "KV cache tokens", "context", "availability", "down per year"),
     ):
         table.add_column(column, justify="right")
     for option in _select_rows(plan):
@@ -74,6 +82,7 @@ def _options_table(plan: Plan) -> Table:
             format_gib(option.kv_bytes) if option.fits else "-",
             str(option.expert_safety),
             "does not fit" if not capacity.fits else "unknown" if tokens is None else f"{tokens:,}",
+            f"{capacity.max_model_len:,}" if capacity.fits and tokens is not None else "-",
             format_availability(option.unavailability),
             format_duration(option.downtime_s_per_year) if option.downtime_s_per_year >= 1 else "< 1 s",
             style="bold green" if is_chosen else None if capacity.fits else "dim",
@@ -94,27 +103,58 @@ def format_availability(unavailability: float) -> str:
     return f"{100 - percent_down:.{digits}f}%"
 
 
-def _describe_failure(plan: Plan) -> Text:
-    fixes = "use more or larger GPUs" + ("" if plan.planner.may_shorten else ", or a smaller --max-model-len")
+def _format_ranks(plan: Plan, ranks: int) -> str:
+    return f"{ranks * plan.planner.layout.shards} GPUs (--data-parallel-size {ranks})"
+
+
+def _describe_failure(plan: Plan) -> Iterator[Text]:
+    needed = plan.ranks_needed
     if plan.requested is None:
-        return Text(f"recommended: nothing fits; {fixes}", style=WARNING)
-    weights = format_gib(plan.planner.size(plan.requested).option.weight_bytes)
-    return Text(f"that redundancy does not fit, with {weights} GiB of weights per GPU; lower it, or {fixes}", WARNING)
+        yield Text("nothing fits on these GPUs", WARNING)
+    else:
+        weights = format_gib(plan.planner.size(plan.requested).option.weight_bytes)
+        yield Text(f"that redundancy does not fit, with {weights} GiB of weights per GPU", WARNING)
+    if needed.to_fit is not None and needed.to_fit != needed.for_fault_tolerance:
+        yield Text(f"it fits on {_format_ranks(plan, needed.to_fit)}")
+    if needed.for_fault_tolerance is not None:
+        yield from _describe_way_to_fault_tolerance(plan)
+    shorter = "" if plan.planner.may_shorten else ", a smaller --max-model-len"
+    yield Text(f"it needs less memory with a larger --tensor-parallel-size{shorter} or a more quantized checkpoint")
 
 
 def _describe_restart(restart: RestartEstimate, shards: int, recovery_s: float) -> Text:
     fallback = f"restarts on {restart.gpus} of its {shards} GPUs" if restart.gpus else "is down until the repair"
     return Text(
-        f"after a GPU failure, a single rank restarts with a spare GPU; without a spare it {fallback}\n"
+        "no fault tolerance: a single rank stops serving when a GPU fails\n"
+        f"it restarts with a spare GPU; without a spare it {fallback}\n"
         f"a restart takes about {recovery_s:g} s; requests resume afterwards if --hold-timeout is longer"
     )
 
 
-def _describe_choice(chosen: Recommendation) -> Text:
-    goal = chosen.goal
+def _describe_way_to_fault_tolerance(plan: Plan) -> Iterator[Text]:
+    planner, ranks, shards = plan.planner, plan.ranks_needed.for_fault_tolerance, plan.planner.layout.shards
+    if ranks is not None:
+        outgrows_node = planner.layout.ranks * shards <= USUAL_NODE_GPUS < ranks * shards and planner.layout.nodes == 1
+        nodes = "; for several nodes, pass --ranks-per-host" if outgrows_node else ""
+        yield Text(f"surviving the loss of a GPU takes {_format_ranks(plan, ranks)}{nodes}", style="bold")
+    if planner.layout.ranks == 1 and shards > 1:
+        yield Text(f"for several ranks on these GPUs, plan with --data-parallel-size {shards} --tensor-parallel-size 1")
+    if planner.layout.min_ranks > 1 and (one_loss := planner.size(Goal(1)).capacity).fits:
+        context = f", and a context of {one_loss.max_model_len:,} tokens" if one_loss.requests else ""
+        verdict = "fits on these GPUs" if plan.requested else "is too tight to recommend on these GPUs"
+        cache = format_gib(one_loss.kv_cache_bytes)
+        yield Text(f"--survive-losses 1 {verdict}: it leaves {cache} GiB of KV cache on each{context}")
+
+
+def _describe_choice(plan: Plan, chosen: Recommendation) -> Iterator[Text]:
+    goal, layout = chosen.goal, plan.planner.layout
     flag = f"--survive-hosts {goal.hosts}" if goal.hosts else f"--survive-losses {goal.losses}"
     note = "; some experts have no replica, so a recovery loads them from host memory or disk"
-    return Text(f"recommended: {flag}{'' if chosen.option.expert_safety else note}", style="bold")
+    yield Text(f"recommended: {flag}{'' if chosen.option.expert_safety else note}", style="bold")
+    if layout.ranks - layout.min_ranks >= chosen.option.survivable_losses:
+        yield Text("at the minimum size, serving stops when any GPU fails", WARNING)
+    if goal.hosts and layout.local_ranks:
+        yield Text("that covers the workers only: serving stops if the head node fails", WARNING)
 
 
 def _describe_node_loss(plan: Plan) -> Iterator[Text]:
@@ -157,6 +197,8 @@ def _describe_capacity(plan: Plan, chosen: Recommendation) -> Iterator[Text]:
     if capacity.requests is None:
         missing = "--max-model-len" if plan.planner.workload.kv_cache else "--kv-bytes-per-token and --max-model-len"
         yield Text(f"for the number of tokens and requests, pass {missing}")
+        if capacity.max_model_len:
+            yield Text(f"it is unknown whether a request of {capacity.max_model_len:,} tokens fits", WARNING)
         return
     for label, count in [
         ("all ranks", ranks),
@@ -166,15 +208,22 @@ def _describe_capacity(plan: Plan, chosen: Recommendation) -> Iterator[Text]:
             f"{label}: {capacity.count_tokens(count):,} tokens of KV cache; concurrent requests of "
             f"{capacity.max_model_len:,} tokens: {capacity.count_requests(count):,}"
         )
-    if capacity.max_model_len != plan.planner.workload.max_model_len:
-        yield Text(f"a request of the model's {plan.planner.workload.max_model_len:,} tokens does not fit on a rank")
+    workload, needed = plan.planner.workload, plan.ranks_needed.for_full_context
+    if workload.kv_cache is not None and workload.kv_cache.has_window:
+        yield Text("as in vLLM's log, these count each request at its peak during prefill, so more fit while decoding")
+    if capacity.max_model_len != workload.max_model_len:
+        way = f"; it does with {_format_ranks(plan, needed)}" if needed else ""
+        yield Text(f"a request of the model's {workload.max_model_len:,} tokens does not fit on a rank{way}")
+        if workload.has_16_bit_kv:
+            yield Text("--kv-cache-dtype fp8 allows a longer context, at some cost in accuracy")
 
 
 def _describe_host_memory(plan: Plan, launch: Launch) -> Iterator[Text]:
     host, pool = launch.host_memory, plan.kv_pool
+    event = "recovery" if plan.chosen and plan.chosen.is_fault_tolerant else "restart"
     yield Text(
         f"host memory per node: at least {format_gib(host.required_bytes)} GiB; with "
-        f"{format_gib(host.recommended_bytes)} GiB, no recovery waits for storage"
+        f"{format_gib(host.recommended_bytes)} GiB, no {event} waits for storage"
     )
     useful = format_gib(pool.useful_bytes_per_rank)
     if pool.bytes_per_rank:
@@ -189,8 +238,12 @@ def _describe_host_memory(plan: Plan, launch: Launch) -> Iterator[Text]:
         )
 
 
-def _describe_launch(launch: Launch, has_workers: bool) -> Iterator[Text]:
-    yield Text("\non the head, and then on each worker:" if has_workers else "\nto serve it:", style="bold")
+def _describe_launch(plan: Plan, launch: Launch) -> Iterator[Text]:
+    layout = plan.planner.layout
+    has_workers, head = layout.nodes > 1, "the head" if layout.local_ranks else "a head that needs no GPU"
+    if plan.traits.has_custom_code:
+        yield Text("this model runs Python code from its checkpoint: review it before you pass --trust-remote-code")
+    yield Text(f"\non {head}, and then on each worker:" if has_workers else "\nto serve it:", style="bold")
     yield escaped_text(f"  {launch.serve_command}")
     if has_workers:
         yield Text(f"  elastic-daemon agent {HEAD_ADDRESS} --hosts-key hosts.pem")

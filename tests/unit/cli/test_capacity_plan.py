@@ -19,11 +19,9 @@ from elastic_daemon.cli import main
 from elastic_daemon.cli.plan.redundancy import (
     GIB,
     FailureModel,
-    RedundancyOption,
     expected_downtime,
     failed_gpu_distribution,
     list_options,
-    recommend_option,
 )
 from elastic_daemon.cli.plan.text import format_availability
 from elastic_daemon.controller.placement import PlacementError, expert_safety, initial, survivable_losses
@@ -96,21 +94,10 @@ def test_tensor_parallel_ranks_shard_their_weights() -> None:
 
 
 @pytest.mark.parametrize(("memory", "needed"), [(141, 8), (282, 4), (1100, 1)])
-def test_single_rank_needs_smallest_tp_size_that_fits(memory: float, needed: int) -> None:
+def test_single_rank_needs_smallest_tp_size_that_fits(capsys, memory: float, needed: int) -> None:
     """The model has 670 GB of weights."""
-    (only,) = list_options(DEEPSEEK, 1, memory * GIB, FailureModel(), 8)
-    assert (only.no_capacity, only.survivable_losses) == (expected_downtime(8, needed, FailureModel())[0], 0)
-
-
-def option(losses: int, kv: float, no_capacity: float) -> RedundancyOption:
-    return RedundancyOption(losses, 1, 0, 0, losses, 0.0, kv, no_capacity, pauses=1e-6)
-
-
-def test_recommends_least_redundancy_where_pauses_dominate() -> None:
-    options = [option(0, 50, 1e-2), option(1, 40, 1e-5), option(2, 30, 1e-8), option(3, 20, 1e-11)]
-    assert recommend_option(options, 100) is options[2]
-    assert recommend_option(options, 350) is options[1]  # the most redundancy that leaves 10 % of the memory
-    assert recommend_option(options, 1000) is None
+    (only,) = plan_of(capsys, *SIZE_FLAGS, "-dp", "1", "-tp", "8", "--gpu-memory", str(memory))["options"]
+    assert (only["no_capacity"], only["survivable_losses"]) == (expected_downtime(8, needed, FailureModel())[0], 0)
 
 
 @pytest.mark.parametrize(("ranks", "memory"), [(0, GIB), (4, 0.0), (4, math.nan)])
@@ -319,7 +306,7 @@ def test_plan_prints_a_table_and_a_recommendation(capsys: pytest.CaptureFixture[
     lines = capsys.readouterr().out.splitlines()
     assert re.match(r"256 experts in 58 layers, 42 MiB .*15\.8 GiB.* 16 GPUs", lines[0])
     assert lines[4].split()[:6] == ["1", "18", "32", "58.6", "15.0", "0"]
-    assert any(line.startswith("recommended: --survive-losses 2") for line in lines)
+    assert any(line.startswith("recommended: --survive-losses 1") for line in lines)
     assert "--kv-bytes-per-token" in "".join(lines)  # it asks for what it cannot know
 
 
@@ -356,9 +343,9 @@ def test_deepseek_on_two_nodes_survives_one_and_counts_the_workspace(tmp_path, c
     flags = model, "-dp", "16", "--ranks-per-host", "8", "--gpu-memory", "141", "--max-model-len", "32K"
     plan = plan_of(capsys, *flags)
     assert (plan["recommended_survive_hosts"], plan["after_loss"]["ranks"]) == (1, 8)
-    # 35.8 GiB are left beside the weights. The workspace takes 14.9 of them, and 3 are reserved.
-    assert plan["kv_cache_tokens"] == pytest.approx(16 * 17.9 * GIB / (61 * 576 * 2), rel=0.01)
-    assert (plan["concurrent_requests"], plan["after_loss"]["concurrent_requests"]) == (128, 64)
+    # 35.8 GiB are left beside the weights. The workspace takes 7.4 of them, and 3 are reserved.
+    assert plan["kv_cache_tokens"] == pytest.approx(16 * 25.4 * GIB / (61 * 576 * 2), rel=0.01)
+    assert (plan["concurrent_requests"], plan["after_loss"]["concurrent_requests"]) == (176, 88)
     assert plan_of(capsys, *flags, "--max-num-batched-tokens", "8192")["kv_cache_tokens"] < plan["kv_cache_tokens"] / 4
     assert plan_of(capsys, *flags, "--kv-cache-dtype", "fp8")["kv_cache_tokens"] > 1.7 * plan["kv_cache_tokens"]
     assert plan["host_memory"]["recommended_bytes"] > 671e9 > plan["host_memory"]["required_bytes"]
@@ -424,9 +411,9 @@ def test_plan_shows_the_host_memory_of_the_kv_pool(capsys: pytest.CaptureFixture
         return json.loads(capsys.readouterr().out)["kv_pool"]
 
     assert pool()["bytes_per_node"] == 0 < pool()["useful_bytes_per_rank"]
-    assert pool("--kv-pool-size", "4")["bytes_per_node"] == (8 + 2) * (4 << 30)
+    assert pool("--kv-pool-size", "4")["bytes_per_node"] == (8 + 1) * (4 << 30)
     run(*SIZE_FLAGS, *SIXTEEN_GPUS, "--local-ranks", "8", "--kv-pool-size", "4")
-    assert "40.0 GiB" in capsys.readouterr().out.partition("KV pool")[2]
+    assert "36.0 GiB" in capsys.readouterr().out.partition("KV pool")[2]
 
 
 def test_plan_fails_if_nothing_fits(capsys: pytest.CaptureFixture[str]) -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.checkpoint.size.tp_sizes import valid_tp_sizes
-from elastic_daemon.cli.plan.redundancy import estimate_restart
+from tests.contract.models.published_models import PublishedModel
+from tests.support.plans import plan_json
 
 MODEL = {"num_attention_heads": 48, "num_key_value_heads": 24, "num_experts": 96, "vocab_size": 190}
 
@@ -26,6 +26,8 @@ def test_tp_size_must_divide_every_sharded_dimension(overrides, expected):
     assert valid_tp_sizes(MODEL | overrides, 8) == expected
 
 
-def test_restart_estimate_uses_valid_tp_sizes():
-    size = ModelSize(96, 1, 1.0, 0.0)
-    assert (estimate_restart(size, 1000.0, 8, MODEL).gpus, estimate_restart(size, 1000.0, 8).gpus) == (6, 4)
+@pytest.mark.parametrize(("vocabulary", "gpus"), [(190, 6), (126, 4)])
+def test_restart_estimate_uses_valid_tp_sizes(tmp_path, vocabulary, gpus):
+    directory = PublishedModel(0, MODEL | {"num_hidden_layers": 1, "vocab_size": vocabulary}).write(tmp_path)
+    plan = plan_json(directory, "-dp 1 -tp 8 --gpu-memory 80 --expert-bytes 1 --other-bytes 0")
+    assert plan["restart"]["gpus"] == gpus
