@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the external programs that tests use (tests/support/tools.py). Needs root on Debian or Ubuntu, and
-# micromamba for Helm, unless all are present. Exits with status 1 if any of them is still missing.
+# micromamba for Helm and SeaweedFS, unless all are present. Exits with status 1 if any of them is still missing.
 set -uo pipefail
 
 PROGRAMS=(systemd-analyze chromium chromedriver zsh fish curl jq openssl watch ip dbus-daemon)
@@ -14,18 +14,20 @@ missing() {
   done
 }
 
-# Debian has no package of Helm. conda-forge's is a single static program.
-install_helm() (
+# Debian has no packages of Helm and SeaweedFS. In conda-forge's, each is a single static program.
+install_static() (
   prefix=$(mktemp -d) && trap 'rm -rf "$prefix"' EXIT &&
-    timeout "$TIMEOUT_S" micromamba create -q -y -p "$prefix/env" -c conda-forge 'kubernetes-helm>=3.18' >/dev/null &&
-    install "$prefix/env/bin/helm" /usr/local/bin/helm
+    timeout "$TIMEOUT_S" micromamba create -q -y -p "$prefix/env" -c conda-forge "$1" >/dev/null &&
+    install "$prefix/env/bin/$2" /usr/local/bin/
 )
 
-if ! command -v helm >/dev/null; then
-  echo "[tools] installing: helm"
-  command -v micromamba >/dev/null && install_helm ||
-    { echo "[tools] missing: helm (install it, or run this as root with micromamba on the PATH)" >&2; exit 1; }
-fi
+for entry in 'kubernetes-helm>=3.18:helm' 'seaweedfs>=4.18:weed'; do
+  program=${entry#*:}
+  command -v "$program" >/dev/null && continue
+  echo "[tools] installing: $program"
+  command -v micromamba >/dev/null && install_static "${entry%:*}" "$program" ||
+    { echo "[tools] missing: $program (install it, or run this as root with micromamba on the PATH)" >&2; exit 1; }
+done
 
 # Only the program is unpacked, because installing these packages would start a server.
 unpack() (

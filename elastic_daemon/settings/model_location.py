@@ -7,15 +7,30 @@ from pathlib import Path
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import peek_flag
 
+S3_SCHEME = "s3://"
+URL_CREDENTIALS_PATTERN = re.compile(r"(?<=://)(?:[^/\s@]*|[^/\s:@]*:\S*)@")
+"""Matches `user@` and `user:password@`. An AWS secret key may have slashes in it."""
+
 ACCESS_DENIED_PATTERN = re.compile(r"gated repo|not a valid model identifier|\b40[13] (Client Error|Forbidden)")
 
 
 def check_model_location(model: str) -> None:
-    """Raise ConfigError if `model` is neither a directory nor a possible Hugging Face id."""
+    """Raise ConfigError if `model` is not a directory, a possible Hugging Face id or an S3 URL."""
     if "://" in model:
-        raise ConfigError(f"{model}: recovery reads lost experts from local files, so copy the model to a directory")
-    if not Path(model).is_dir() and (model.startswith((".", "/", "~")) or model.count("/") > 1):
+        if (masked := mask_url_credentials(model)) != model:
+            raise ConfigError(
+                f"{masked}: give credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, not in a URL"
+            )
+        if not model.startswith(S3_SCHEME):
+            raise ConfigError(
+                f"{model.partition('?')[0]}: only s3:// URLs are supported; copy the files to a directory"
+            )
+    elif not Path(model).is_dir() and (model.startswith((".", "/", "~")) or model.count("/") > 1):
         raise ConfigError(f"no such model directory: {model}")
+
+
+def mask_url_credentials(text: str) -> str:
+    return URL_CREDENTIALS_PATTERN.sub("********@", text)
 
 
 def hf_token_env(vllm_flags: Sequence[str]) -> dict[str, str]:

@@ -13,6 +13,7 @@ from pydantic import SecretStr
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
+from elastic_daemon.settings.model_location import mask_url_credentials
 from elastic_daemon.settings.resolve import VLLM_TABLE, to_env_var, to_flag, to_flag_value
 from elastic_daemon.settings.schema import FLAG_SETTINGS, SECRET_SETTINGS, Settings
 from elastic_daemon.settings.sources import LoadedSettings
@@ -124,7 +125,8 @@ def config_entries(loaded: LoadedSettings) -> tuple[ConfigEntry, ...]:
 def mask_settings(settings: Settings) -> dict[str, Any]:
     """Return all settings in order and without secrets, with the file's vLLM flags as `vllm.NAME`."""
     own = {name: _masked_value(name, value) for name, value in settings if name != VLLM_TABLE}
-    return own | {f"{VLLM_TABLE}.{flag}": MASK if _is_secret(flag) else value for flag, value in settings.vllm.items()}
+    vllm = {f"{VLLM_TABLE}.{flag}": MASK if _is_secret(flag) else value for flag, value in settings.vllm.items()}
+    return {name: mask_url_credentials(one) if isinstance(one, str) else one for name, one in (own | vllm).items()}
 
 
 def _masked_value(name: str, value: Any) -> Any:
@@ -155,7 +157,7 @@ def mask_flags(flags: Sequence[str]) -> list[str]:
             is_secret_value = True
         masked.append(MASK if is_secret_value else name + equals + MASK if secret and equals else flag)
         is_secret_value = secret and not equals
-    return masked
+    return list(map(mask_url_credentials, masked))
 
 
 def to_toml(entries: Sequence[ConfigEntry]) -> str:

@@ -171,7 +171,7 @@ class Settings(BaseModel):
     _consumed_flags: frozenset[str] = frozenset()
     _gateway_secret: SecretStr | None = None
 
-    model: str | None = Field(None, description="a directory or Hugging Face id; default: the bundled tiny-moe")
+    model: str | None = Field(None, description="a directory, Hugging Face id or s3:// URL; default: tiny-moe")
     data_parallel_size: int = Field(
         4, ge=1, le=MAX_RANKS, description="number of ranks; the default shrinks to fit the GPUs"
     )

@@ -177,7 +177,10 @@ UNSUPPORTED_BY_DEVICE = {
     "cuda": (UnsupportedFlag("device_ids", "the daemon assigns the GPUs; use CUDA_VISIBLE_DEVICES", (None, [0])),),
 }
 
-UNSUPPORTED_LOAD_FORMATS = {"dummy": "replicas of one expert would get different random weights"}
+UNSUPPORTED_LOAD_FORMATS = {
+    "dummy": "replicas of one expert would get different random weights",
+    "runai_streamer_sharded": "any rank must be able to read any expert; serve the unsharded checkpoint",
+}
 
 PARTLY_SUPPORTED_FLAGS = {
     "kv_transfer_config": "connectors that cannot roll back blocks after a fault, or that other servers share: "

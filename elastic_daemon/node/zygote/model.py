@@ -47,6 +47,8 @@ class ConfiguredModel:
     @property
     def digest(self) -> str:
         """What nodes compare before any rank starts: all files but the tensors, or else the commit."""
+        if self.deployment.s3_commit:  # A head without GPUs has no weight files.
+            return self.deployment.s3_commit
         model = self.deployment.config.model_config
         return digest_identities(self.checkpoint.files) if self.checkpoint else f"{model.model} {model.revision}"
 
@@ -76,6 +78,7 @@ def configure_model(
     from elastic_daemon.rank.preload import preload_for_ranks
     from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
     from elastic_daemon.vllm_compat.checkpoint.identity import identify_from_args, pin_model
+    from elastic_daemon.vllm_compat.checkpoint.s3_cache import S3Cache
     from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
     from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 
@@ -90,6 +93,7 @@ def configure_model(
         experimental=request.experimental,
         single_node=request.single_node,
         commit=request.commit,
+        s3_cache=S3Cache(request.stall_timeout_s, on_progress, with_weights=not is_gpuless()),
     )
     dry_run_app(deployment)
     preload_for_ranks(deployment.config)
@@ -157,7 +161,7 @@ def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo
         deployment.untested_quantization,
         deployment.valid_tp_sizes,
         model.directory,
-        str(deployment.config.model_config.revision or "") if model.checkpoint is None else "",
+        str(deployment.config.model_config.revision or "") if model.checkpoint is None else deployment.s3_commit,
         (
             *get_required_config(deployment.config),
             *required_code(model.packages, uses_nccl=not is_gpuless()),

@@ -54,6 +54,9 @@ DOWNLOAD_RETRY_DELAY_S: Final = 2.0
 PROGRESS_LOG_INTERVAL_S: Final = 10.0
 HUB_TIMEOUT_S: Final = 15.0
 
+METADATA_ONLY: Final = "-metadata"
+"""Ends the name of a snapshot from S3 that has no weights."""
+
 
 @dataclass(frozen=True)
 class HubSource:
@@ -62,6 +65,8 @@ class HubSource:
     repository: str
     commit: str | None
     cache_dir: str | None
+    total_bytes: int = 0
+    """The size of the download, if it is known in advance."""
 
     @property
     def repo_dir(self) -> Path:
@@ -120,7 +125,7 @@ class _DownloadMonitor:
                 raise StartError(f"no data received for {self._stall_timeout_s:g} s (--start-timeout)")
             return
         self._done_bytes, self._changed_at = done, now
-        progress = DownloadProgress(self._source.repository, done, self._total_bytes())
+        progress = DownloadProgress(self._source.repository, done, self._source.total_bytes or self._total_bytes())
         self._on_progress(progress)
         if now >= self._next_log_at:
             self._next_log_at = now + PROGRESS_LOG_INTERVAL_S
@@ -141,7 +146,7 @@ class _DownloadMonitor:
             if total := int(indexed_bytes(self._snapshot_dir)):
                 return total
         source = self._source
-        with contextlib.suppress(CachedRepoTreeNotFoundError):
+        with contextlib.suppress(CachedRepoTreeNotFoundError, HFValidationError):
             files = get_cached_repo_tree(source.repository, revision=source.commit, cache_dir=source.cache_dir)
             return sum(file.size for file in files if file.path == "model.safetensors")
         return 0
@@ -178,6 +183,8 @@ class HubSnapshots:
     def add_model(self, config: ModelConfig, load_config: LoadConfig) -> str:
         """Download and check the model. Return the directory of its weights, or "" if that is unknown."""
         if os.path.isdir(config.model):
+            if not self._with_weights and config.model.endswith(METADATA_ONLY):
+                return ""
             check_checkpoint_complete(config.model, load_config)
             return str(config.model)
         if load_config.load_format not in SAFETENSORS_LOAD_FORMATS or envs.VLLM_USE_MODELSCOPE:

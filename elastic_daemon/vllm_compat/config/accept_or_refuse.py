@@ -16,6 +16,7 @@ import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
    - The platform: `_check_platform`, with `vllm_compat/versions.py`.
    - The flags: `_validate_flags`. Those that are refused by their value alone, such as pipeline parallelism, are in
      `settings/vllm_flags.py`.
+   - Files in S3 can be downloaded: `vllm_compat/checkpoint/s3_cache.py`, `vllm_compat/checkpoint/s3_client.py`.
    - The model and its features. Larger features have their own modules: `vllm_compat/config/`,
      `vllm_compat/kv_transfer/`, `vllm_compat/lora.py`, `vllm_compat/amx.py`.
    - `--survive-losses` becomes expert slots: `resolve_expert_slots`.
@@ -62,6 +63,7 @@ from elastic_daemon.settings.vllm_flags import (
 from elastic_daemon.vllm_compat import amx, versions
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.checkpoint.identity import set_revision
+from elastic_daemon.vllm_compat.checkpoint.s3_cache import S3Cache
 from elastic_daemon.vllm_compat.config import (
     batch_invariance,
     build,
@@ -112,11 +114,12 @@ def build_deployment(
     experimental: bool = False,
     single_node: bool = True,
     commit: str = "",
+    s3_cache: S3Cache | None = None,
 ) -> Deployment:
     """Parse vLLM flags, refuse what cannot be served correctly, and size the expert slots for `ranks`.
 
     `max_ranks` is the largest size that the group may grow to. `experimental` accepts untested features. `commit` pins
-    a Hub model.
+    a model on the Hub or in S3.
 
     Raises:
         ConfigError: with one line that names the flag or model and the fix.
@@ -129,8 +132,6 @@ def build_deployment(
     args = parse_vllm_flags(arguments)
     engine_args_class = defaults.select_engine_args_class(args, ranks)
     _validate_flags(args, ranks, device)
-    if commit:
-        set_revision(args, commit)
     build.apply_defaults(args, device, ranks_per_gpu)
     _check_max_model_len(args)
     redundant, tp_size = args.eplb_config.num_redundant_experts, args.tensor_parallel_size
@@ -138,9 +139,15 @@ def build_deployment(
     single_process = max_ranks == 1 and not redundant and tp_size == 1
     _adjust_feature_args(args, device, single_process=single_process, experimental=experimental)
 
+    location = args.model
+    s3_commit = (s3_cache or S3Cache()).localize(args, commit)
+    if commit and not s3_commit:
+        set_revision(args, commit)
+
     # vLLM's own validation, which reads the model's config.json.
     jit_warmup = args.kernel_config.enable_jit_warmup
     config = build.create_engine_config(args, engine_args_class)
+    args.model = location  # for messages and /v1/models
 
     # The model and its features.
     _check_model_type(args, config)
@@ -180,7 +187,9 @@ def build_deployment(
     name = args.served_model_name[0] if args.served_model_name else args.model
     per_gpu = 0 if device == "cpu" else ranks_per_gpu
     servers = defaults.resolve_api_server_count(args, config, ranks)
-    return Deployment(args, config, name, experts, slots, per_gpu, tp_size, adapters, untested_format, servers)
+    return Deployment(
+        args, config, name, experts, slots, per_gpu, tp_size, adapters, untested_format, servers, s3_commit
+    )
 
 
 def _check_platform(device: str) -> None:

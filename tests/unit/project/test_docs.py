@@ -59,7 +59,7 @@ TOP_LEVEL_DIRS = (
 DIRS_WITH_DOC_LINKS = ("elastic_daemon", "watchdog", "bench", "deploy", "systemd")
 
 VLLM_FLAGS_IN_PROSE = {
-    "--disable-uvicorn-access-log",
+    "--disable-uvicorn-access-log", "--hf-config-path", "--model-loader-extra-config",
     "--attention-backend", "--attention-config", "--aux-output-config", "--code-revision", "--compilation-config",
     "--cpu-offload-gb", "--cudagraph-metrics", "--data-parallel-address", "--data-parallel-rpc-port",
     "--data-parallel-size-local", "--data-parallel-start-rank", "--disable-hybrid-kv-cache-manager",

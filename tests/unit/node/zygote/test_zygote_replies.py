@@ -41,7 +41,7 @@ def test_model_digest_is_cached_for_next_supervisor(tmp_path):
     (model := tmp_path / "model").mkdir()
     (model / "config.json").write_text("{}")
     zygote = Zygote(None)
-    zygote._model = ConfiguredModel(Mock(), identify_checkpoint(str(model)), Mock(), Mock(), "", False, {})
+    zygote._model = ConfiguredModel(Mock(s3_commit=""), identify_checkpoint(str(model)), Mock(), Mock(), "", False, {})
     [served] = get_replies(zygote, 1)
     assert isinstance(served, ModelDigest)
     model.rename(tmp_path / "away")

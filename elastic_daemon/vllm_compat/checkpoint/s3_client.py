@@ -1,0 +1,121 @@
+"""List and read the objects of a model in S3 with boto3, which finds the credentials and the region.
+
+Use this only in a fork: boto3 starts threads, and ranks should not inherit its credentials.
+"""
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, BinaryIO, Final, NamedTuple
+
+from elastic_daemon.checkpoint.file_identity import METADATA_FILES, WEIGHT_FILES, matches_any
+from elastic_daemon.errors import ConfigError, ElasticError, StartError
+from elastic_daemon.settings.environment import FALSE_VALUES
+from elastic_daemon.settings.model_location import S3_SCHEME, mask_url_credentials
+
+MODEL_FILES: Final = (WEIGHT_FILES, *METADATA_FILES, "*.json", "*.jinja")
+MODEL_DIRECTORIES: Final = ("", "additional_chat_templates/")
+
+DEFAULT_CONCURRENCY: Final = 16
+CHANGED_MESSAGE: Final = "its objects changed during the download; start again when the upload is complete"
+CREDENTIALS_HINT: Final = "check the credentials, and that they allow s3:ListBucket and s3:GetObject"
+
+
+class StoreUnavailableError(StartError):
+    """The store, or the service that issues its credentials, does not respond or is overloaded."""
+
+
+class S3Object(NamedTuple):
+    etag: str
+    size: int
+
+
+class S3Prefix:
+    """The objects below an `s3://` URL. Call the constructor and all methods inside `translate_errors`."""
+
+    def __init__(self, url: str, concurrency: int = DEFAULT_CONCURRENCY) -> None:
+        import boto3
+        from boto3.s3.transfer import TransferConfig
+        from botocore import UNSIGNED
+        from botocore.config import Config
+
+        logging.disable()  # At debug level, botocore logs signed requests and the responses that hold credentials.
+        self._bucket, _, path = url.removeprefix(S3_SCHEME).rstrip("/").partition("/")
+        self._prefix = path and f"{path}/"
+        self._transfer = TransferConfig(max_concurrency=concurrency, preferred_transfer_client="classic")
+        options: dict[str, Any] = {"max_pool_connections": concurrency, "retries": {"mode": "standard"}}
+        if (virtual := _read_switch("RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING")) is not None:
+            options["s3"] = {"addressing_style": "virtual" if virtual else "path"}
+        if _read_switch("RUNAI_STREAMER_S3_UNSIGNED"):
+            options["signature_version"] = UNSIGNED
+        endpoint = os.environ.get("RUNAI_STREAMER_S3_ENDPOINT") or None
+        self._client = boto3.Session().client("s3", endpoint_url=endpoint, config=Config(**options))
+        self._etag = ""
+        self._client.meta.events.register("before-parameter-build.s3.GetObject", self._require_etag)
+
+    def list_files(self) -> dict[str, S3Object]:
+        """Return the model's files by relative path. No path has `..` in it, whatever the keys are."""
+        files = {}
+        for directory in MODEL_DIRECTORIES:
+            prefix, paginator = self._prefix + directory, self._client.get_paginator("list_objects_v2")
+            for page in paginator.paginate(Bucket=self._bucket, Prefix=prefix, Delimiter="/"):
+                for entry in page.get("Contents", ()):
+                    name = entry["Key"].removeprefix(prefix)
+                    if "/" not in name and not name.startswith(".") and matches_any(name, MODEL_FILES):
+                        files[directory + name] = S3Object(entry["ETag"], entry["Size"])
+        return files
+
+    def download(self, name: str, listed: S3Object, file: BinaryIO) -> None:
+        """Write the listed version of an object to `file`, or fail."""
+        self._etag = listed.etag
+        self._client.download_fileobj(self._bucket, self._prefix + name, file, Config=self._transfer)
+        if file.seek(0, os.SEEK_END) != listed.size:
+            raise StartError(CHANGED_MESSAGE)
+
+    def _require_etag(self, params: dict[str, Any], **_: Any) -> None:
+        """boto3 would take whichever version is current when it starts on an object."""
+        params["IfMatch"] = self._etag
+
+
+def _read_switch(name: str) -> bool | None:
+    value = os.environ.get(name, "").strip().lower()
+    return value not in FALSE_VALUES if value else None
+
+
+@contextmanager
+def translate_errors() -> Iterator[None]:
+    """Raise an ElasticError that has no credential in it. Some of boto3's messages quote a header or a response."""
+    from botocore import exceptions as boto
+    from s3transfer.exceptions import RetriesExceededError, S3DownloadFailedError
+
+    try:
+        yield
+    except ElasticError:
+        raise
+    except boto.ClientError as error:
+        status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+        code = error.response.get("Error", {}).get("Code", "")
+        reason = f"{error.operation_name} returned status {status} ({code})"
+        if status >= 500 or status == 429:
+            raise StoreUnavailableError(reason) from None
+        if status == 412 or (status == 404 and error.operation_name.endswith("Object")):
+            raise StartError(CHANGED_MESSAGE) from None
+        hint = "check the bucket's name, the endpoint and the region" if status in (301, 404) else CREDENTIALS_HINT
+        raise ConfigError(f"{reason}; {hint}") from None
+    except S3DownloadFailedError:  # boto3's name for status 412
+        raise StartError(CHANGED_MESSAGE) from None
+    except (boto.ConnectionError, boto.ConnectionClosedError, boto.ReadTimeoutError, RetriesExceededError) as error:
+        raise StoreUnavailableError(mask_url_credentials(str(error).partition("?")[0].replace('"', ""))) from None
+    except boto.CredentialRetrievalError as error:
+        raise StoreUnavailableError(f"the provider {error.kwargs['provider']} returned no credentials") from None
+    except boto.NoCredentialsError:  # Not a ConfigError, because an instance's metadata service may be late.
+        hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or attach a role"
+        raise StartError(f"no credentials were found; {hint}") from None
+    except (boto.ProfileNotFound, boto.PartialCredentialsError, boto.ConfigParseError) as error:
+        raise ConfigError(str(error)) from None
+    except OSError as error:
+        raise StartError(str(error)) from None
+    except Exception as error:
+        hint = "check the bucket's name, and the AWS_* and RUNAI_STREAMER_* variables, also for line breaks"
+        raise ConfigError(f"boto3 raised {type(error).__name__}; {hint}") from None
