@@ -198,7 +198,7 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   # `all` covers every daemon that a Prometheus scrapes, so enable it only once. `own` covers this model, and needs
-  # serviceMonitor. `auto` is `own` with aliasInName.
+  # serviceMonitor. `auto` is `own` under an alias with serviceMonitor.
   scope: auto
   labels: {}
 
@@ -224,7 +224,6 @@ securityContext:
   capabilities:
     drop: [ALL]
 
-# The name of the clients' Service and the Lease, and the prefix of other names. Default: the release's name.
+# The name of the clients' Service and the Lease, and the prefix of other names. Default: the release's name, or
+# RELEASE-ALIAS under an alias in a parent chart. Changing it replaces all objects and keys.
 fullnameOverride: ""
-# In a parent chart: the default name is RELEASE-ALIAS instead. Changing either value replaces all objects and keys.
-aliasInName: false

@@ -43,7 +43,6 @@ MODES = {
     "multi": NODES,
     "everything": NODES | OPTIONS | {"autoscale": {"mode": "on", "minGpus": 4, "scaler": "keda"}},
 }
-ALIASED = {"aliasInName": True}
 INSTANCE = "app.kubernetes.io/instance"
 
 
@@ -163,7 +162,7 @@ def assert_independent(result):
 
 @pytest.mark.parametrize(("first", "second"), [*zip(MODES, MODES, strict=True), ("single", "everything")])
 def test_two_aliases_are_independent(tmp_path, first, second):
-    parent = make_parent(tmp_path, {"chat": MODES[first] | ALIASED, "codeModel": MODES[second] | ALIASED})
+    parent = make_parent(tmp_path, {"chat": MODES[first], "codeModel": MODES[second]})
     resources = assert_independent(template(parent))
     assert {("Service", "llm-chat"), ("Service", "llm-code-model")} <= set(map(identify, resources))
     for resource in resources:
@@ -176,22 +175,22 @@ def test_two_aliases_are_independent(tmp_path, first, second):
     [("llm", ("a" * 70 + "1", "a" * 70 + "2")), ("r" * 53, ("a", "b")), ("v1.2", ("_GPT_oss_", "gpt"))],
 )
 def test_any_alias_gives_valid_names(tmp_path, release, aliases):
-    parent = make_parent(tmp_path, dict.fromkeys(aliases, MODES["everything"] | ALIASED))
+    parent = make_parent(tmp_path, dict.fromkeys(aliases, MODES["everything"]))
     assert_independent(template(parent, release=release))
 
 
 def test_a_shortened_name_never_changes(tmp_path):
-    [resources] = by_alias(template(make_parent(tmp_path, {"a" * 50: ONE_POD | ALIASED}))).values()
+    [resources] = by_alias(template(make_parent(tmp_path, {"a" * 50: ONE_POD}))).values()
     assert ("Service", f"llm-{'a' * 40}-e1c503b1") in map(identify, resources)
 
 
 @pytest.mark.parametrize(
     ("values", "named"),
     [
-        ({"a": ONE_POD, "b": NODES}, "aliasInName:"),
-        (dict.fromkeys(("myModel", "my_model"), ONE_POD | ALIASED), "fullnameOverride:"),
-        (dict.fromkeys("ab", ONE_POD | ALIASED | {"serviceAccount": {"create": True, "name": "s3"}}), "create:"),
-        ({"a": ONE_POD | ALIASED | {"prometheusRule": {"enabled": True}}}, "prometheusRule.scope:"),
+        ({CHART.name: ONE_POD, "b": NODES | {"fullnameOverride": "llm"}}, "fullnameOverride:"),
+        (dict.fromkeys(("myModel", "my_model"), ONE_POD), "fullnameOverride:"),
+        (dict.fromkeys("ab", ONE_POD | {"serviceAccount": {"create": True, "name": "s3"}}), "create:"),
+        ({"a": ONE_POD | {"prometheusRule": {"enabled": True, "scope": "own"}}}, "prometheusRule.scope:"),
     ],
 )
 def test_clashes_are_refused_by_name(tmp_path, values, named):
@@ -203,19 +202,19 @@ def test_clashes_are_refused_by_name(tmp_path, values, named):
 @pytest.mark.parametrize(("first", "second"), list(itertools.product(("replicas", "everything"), repeat=2)))
 def test_a_name_that_extends_another_is_refused_only_if_objects_clash(tmp_path, first, second):
     def objects(alias, mode):
-        [resources] = by_alias(template(make_parent(tmp_path, {alias: MODES[mode] | ALIASED}))).values()
+        [resources] = by_alias(template(make_parent(tmp_path, {alias: MODES[mode]}))).values()
         head = pods_of(resources).get("head")
         return {*map(identify, resources), *([("Lease", flag(head, "--leader-lease"))] if head else [])}
 
     taken, others = objects("a", first), objects("b", second)
     for alias in {name.removeprefix("llm-") for _, name in taken if "." not in name} - {"a"}:
         clashes = taken & {(kind, name.replace("llm-b", f"llm-{alias}")) for kind, name in others}
-        result = template(make_parent(tmp_path, {"a": MODES[first] | ALIASED, alias: MODES[second] | ALIASED}))
+        result = template(make_parent(tmp_path, {"a": MODES[first], alias: MODES[second]}))
         assert ("fullnameOverride:" in result.stderr) if clashes else not result.returncode, alias
 
 
 def test_two_versions_are_refused(tmp_path):
-    parent = make_parent(tmp_path, dict.fromkeys("ab", ONE_POD | ALIASED), version="<99")
+    parent = make_parent(tmp_path, dict.fromkeys("ab", ONE_POD), version="<99")
     newer = shutil.copytree(CHART, parent / "charts" / "newer") / "Chart.yaml"
     newer.write_text(re.sub(r"(?m)^version: .*", "version: 99.0.0", newer.read_text()))
     (parent / "Chart.yaml").write_text((parent / "Chart.yaml").read_text().replace("<99", "99.0.0", 1))
@@ -223,7 +222,7 @@ def test_two_versions_are_refused(tmp_path):
 
 
 def test_a_parent_can_use_globals_conditions_tags_and_imports(tmp_path):
-    values = ONE_POD | ALIASED | {"exports": {"data": {"team": "ml"}}, "tags": {"gpu": True}}
+    values = ONE_POD | {"exports": {"data": {"team": "ml"}}, "tags": {"gpu": True}}
     imports = {"import-values": ["data", {"child": "service", "parent": "imported"}]}
     parent = make_parent(tmp_path, dict.fromkeys("ab", values), tags=["models"], condition="a.enabled", **imports)
     (parent / "templates").mkdir()
@@ -250,7 +249,8 @@ def released_chart(tmp_path_factory):
 def test_installed_releases_keep_their_names_and_selectors(tmp_path, released_chart, mode, alias):
     def fixed_parts(chart, directory):
         if alias:
-            result = template(make_parent(directory, {alias: MODES[mode]}, chart))
+            upgrade_step = {"fullnameOverride": "llm"} if alias != CHART.name and chart == CHART else {}
+            result = template(make_parent(directory, {alias: MODES[mode] | upgrade_step}, chart))
         else:
             (tmp_path / "values.json").write_text(json.dumps(MODES[mode]))
             result = template(chart, "--values", str(tmp_path / "values.json"))
@@ -264,7 +264,7 @@ def test_installed_releases_keep_their_names_and_selectors(tmp_path, released_ch
 def test_a_second_model_does_not_change_the_first(tmp_path):
     first = MODES["everything"] | {"secrets": dict.fromkeys(("apiKey", "adminKey", "hostsKey", "gatewayKey"), "keys")}
     alone = by_alias(template(make_parent(tmp_path, {"chat": first})))
-    assert by_alias(template(make_parent(tmp_path, {"chat": first, "code": NODES | ALIASED})))["chat"] == alone["chat"]
+    assert by_alias(template(make_parent(tmp_path, {"chat": first, "code": NODES})))["chat"] == alone["chat"]
 
 
 def test_documented_parent_chart_renders(tmp_path):
@@ -282,7 +282,7 @@ def test_documented_parent_chart_renders(tmp_path):
 @pytest.mark.slow
 async def test_one_alias_loses_its_leader_and_the_other_is_undisturbed(tmp_path, monkeypatch):
     """The real election with the rendered labels and flags, on a fake API server. No daemon runs."""
-    rendered = by_alias(template(make_parent(tmp_path / "parent", dict.fromkeys(("chat", "code"), NODES | ALIASED))))
+    rendered = by_alias(template(make_parent(tmp_path / "parent", dict.fromkeys(("chat", "code"), NODES))))
     objects = {identify(one): one for resources in rendered.values() for one in resources}
     tasks, events = {}, {}
 

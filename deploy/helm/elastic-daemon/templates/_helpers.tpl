@@ -1,10 +1,10 @@
 {{/*
-Every name and selector follows from this, so it must never change for the same values. A subchart cannot see whether it
-has siblings, so an alias, which Helm puts in .Chart.Name, counts only on request. `kebabcase` varies with Helm's version.
+Every name and selector follows from this, so it must never change for the same values. `kebabcase` varies with Helm's
+version.
 */}}
 {{- define "elastic-daemon.name" -}}
 {{- $name := .Release.Name }}
-{{- if .Values.aliasInName }}
+{{- if include "elastic-daemon.isAlias" . }}
   {{- $whole := print $name "-" .Chart.Name }}
   {{- $words := regexReplaceAll "([a-z0-9])([A-Z])" $whole "${1}-${2}" | lower }}
   {{- $name = regexReplaceAll "[^a-z0-9]+" $words "-" | trimSuffix "-" }}
@@ -49,10 +49,15 @@ http://{{ include "elastic-daemon.name" . }}.{{ .Release.Namespace }}.svc:{{ .Va
 {{- end }}
 {{- end }}
 
+{{/* Not empty in a parent chart that gives this one an alias, which Helm puts in .Chart.Name. */}}
+{{- define "elastic-daemon.isAlias" -}}
+{{- if and (ne .Chart.Name "elastic-daemon") (contains "/charts/" .Template.BasePath) }}true{{ end }}
+{{- end }}
+
 {{/* Not empty if the alerts cover only what the chart's own ServiceMonitors scrape. */}}
 {{- define "elastic-daemon.hasOwnAlerts" -}}
 {{- $scope := .Values.prometheusRule.scope | default "auto" }}
-{{- if or (eq $scope "own") (and (eq $scope "auto") .Values.aliasInName) }}true{{ end }}
+{{- if or (eq $scope "own") (and (eq $scope "auto") (include "elastic-daemon.isAlias" .) .Values.serviceMonitor.enabled) }}true{{ end }}
 {{- end }}
 
 {{/* Not empty if clients connect through gateways. */}}

@@ -165,6 +165,13 @@
   {{- end }}
 {{- end }}
 
+{{- /* Version 0.3 gave an alias the release's name. Another name would replace its pods and its generated keys. */}}
+{{- if and .Release.IsUpgrade (include "elastic-daemon.isAlias" .) (not .Values.fullnameOverride) }}
+  {{- $installed := dig "metadata" "labels" "helm.sh/chart" "" (lookup "v1" "Service" .Release.Namespace .Release.Name) }}
+  {{- if regexMatch (printf `^%s-\d+\.\d+\.` .Chart.Name) $installed }}
+    {{- $errors = append $errors (printf "fullnameOverride: %s is installed as %s; set it to that name" .Chart.Name .Release.Name) }}
+  {{- end }}
+{{- end }}
 {{- /*
 Helm lets one subchart's object overwrite another's. All charts of a release get the same .Release, so each records its
 names there. Any other kind of object can clash only if one of these does.
@@ -188,10 +195,8 @@ names there. Any other kind of object can clash only if one of these does.
     {{- $clash := printf "%s and %s would both create the %s" $.Chart.Name $other.alias . }}
     {{- if and (eq . $account) $.Values.serviceAccount.name }}
       {{- $errors = append $errors (printf "serviceAccount.create: %s; set it in only one" $clash) }}
-    {{- else if or $.Values.aliasInName $.Values.fullnameOverride }}
-      {{- $errors = append $errors (printf "fullnameOverride: %s; give another name to the one that is not installed yet" $clash) }}
     {{- else }}
-      {{- $errors = append $errors (printf "aliasInName: %s; set it to true for each alias that is not installed yet, or set fullnameOverride" $clash) }}
+      {{- $errors = append $errors (printf "fullnameOverride: %s; give another name to the one that is not installed yet" $clash) }}
     {{- end }}
   {{- end }}
   {{- if ne $other.version $.Chart.Version }}
