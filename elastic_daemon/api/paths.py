@@ -18,7 +18,8 @@ READ_PATHS = PROBE_PATHS | {
 """Read-only with any method. vLLM's `/is_scaling_elastic_ep` is a POST."""
 RESTRICTED_PATHS = frozenset({"/experts/verify", "/diagnostics"})
 """Read-only, but for admins, because they slow down serving or show the settings."""
-CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/autoscale", "/reload"}
+LOAD_ADAPTER_PATH, UNLOAD_ADAPTER_PATH = ADAPTER_PATHS = "/v1/load_lora_adapter", "/v1/unload_lora_adapter"
+CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/autoscale", "/reload", *ADAPTER_PATHS}
 CONTROL_TEMPLATES = frozenset({
     "/operations/{operation}", "/dashboard/{file}", "/gpus/{uuid}/release",
     "/ranks/{rank}/exclude", "/ranks/{rank}/drain", "/ranks/{rank}/release",

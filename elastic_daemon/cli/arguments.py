@@ -114,7 +114,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser, commands = make_root_parser()
     serve = _add_settings_command(commands, "serve", "serve a model", SERVE_EXAMPLES)
     serve.usage = "elastic-daemon serve [MODEL] [options] [any vLLM engine flag]"
-    serve.description = "Serve MODEL (a directory or Hugging Face id; default: the bundled tiny-moe)."
+    serve.description = "Serve MODEL (a directory, Hugging Face id or s3:// URL; default: the bundled tiny-moe)."
     serve.add_argument("--print-config", action="store_true", help="show each setting and its source, then exit")
 
     config = _add_settings_command(commands, "config", "show each setting and its source", CONFIG_EXAMPLES)

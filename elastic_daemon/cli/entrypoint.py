@@ -18,7 +18,7 @@ from watchdog.system.terminal import escape_unencodable_output, print_error
 MISSING_COMMAND_HELP = """\
 elastic-daemon: a command is required. To get started:
   elastic-daemon drill          kill a rank under load, in your daemon or a small temporary one
-  elastic-daemon serve MODEL    serve a Mixture-of-Experts model (a directory or Hugging Face id)
+  elastic-daemon serve MODEL    serve a Mixture-of-Experts model (directory, Hugging Face id, s3://)
   elastic-daemon --help         list all commands
 """
 

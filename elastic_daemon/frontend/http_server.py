@@ -37,6 +37,7 @@ from elastic_daemon.api.route_index import RouteIndex
 from elastic_daemon.api.server import EmbeddedServer, make_server_config
 from elastic_daemon.api.ssl_refresh import reload_certificate_async
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.frontend.adapters import ServedAdapters
 from elastic_daemon.frontend.background_responses import BackgroundResponses
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.load_metrics import (
@@ -114,6 +115,7 @@ class AdmissionStats:
     rejection_reason: str | None
     held_in_api_servers: int = 0
     held_relayed: int = 0  # the part of them that came through a gateway
+    adapters: frozenset[str] = frozenset()  # the digests that requests need
 
 
 class ApiServerLike(Protocol):
@@ -187,6 +189,7 @@ class ApiServer:
         self._cert_reload_lock = asyncio.Lock()
         self._draining = asyncio.Event()
         self._node_errors = RateLimitedLog()
+        self._adapters = ServedAdapters(deployment, fork_request.settings.adapters)
         self.exposition = RegistryRenderer(REGISTRY)
         self._llm: ResumableAsyncLLM
         self._sandboxes: SandboxPool
@@ -211,12 +214,15 @@ class ApiServer:
         self._build_document = openai_app.openapi if openai_app.openapi_url else None
         openai_app.router.routes.insert(0, RouteIndex(openai_app.routes))
         state = openai_app.state
+        state.openai_serving_models.lora_requests = self._adapters
         offload_rendering(state, self._sandboxes)
         self._background = state.openai_serving_responses = BackgroundResponses(state.openai_serving_responses)
         # The middleware, from the innermost to the outermost.
         self._gates = Gates(openai_app, deployment, self._client, settings, self._sandboxes)
         self._drain_gate = DrainGate(self._gates, openai_app.root_path)
         app: ASGIApp = self._drain_gate
+        if deployment.config.lora_config is not None:
+            app = self._adapters.wrap_app(app)
         if not deployment.args.disable_log_stats:
             app = OrcaLoadHeader(app, lambda: self._client.load)
         app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "")
@@ -246,7 +252,7 @@ class ApiServer:
 
     def _serving_status(self) -> ServingStatus:
         stopping = self._draining.is_set() or self.stopping
-        return ServingStatus(self._client.membership, self.admission_stats.rejection_reason, stopping)
+        return ServingStatus(self._client.membership, self._rejection_reason, stopping)
 
     def _get_state(self) -> ServerState:
         if self._in_handover:
@@ -258,8 +264,11 @@ class ApiServer:
         return ServerState.READY if membership.serving or is_recovering else ServerState.UNAVAILABLE
 
     def _get_status(self, state: ServerState) -> ServerStatus:
+        catalog = self._adapters.catalog
         return msgspec.structs.replace(
             self._capabilities,
+            models=self._capabilities.models | {adapter.name: adapter.digest for adapter in catalog.served},
+            retired=frozenset((adapter.name, adapter.digest) for adapter in catalog.retired),
             state=state,
             weights=self._client.membership.weights,
             has_room=not self._client.load.is_saturated and self._gates.rejection_reason() is None,
@@ -400,12 +409,18 @@ class ApiServer:
         self._proxy.on_supervisor_lost()
 
     @property
+    def _rejection_reason(self) -> str | None:
+        return self._drain_gate.close_reason or self._gates.rejection_reason()
+
+    @property
     def admission_stats(self) -> AdmissionStats:
-        reason = self._drain_gate.close_reason or self._gates.rejection_reason()
-        return AdmissionStats(self._client.observer.queue.num_rejected, reason)
+        states = self._llm.output_processor.request_states.values() if self._adapters.catalog.retired else ()
+        adapters = self._adapters.find_used(state.lora_request for state in states)
+        return AdmissionStats(self._client.observer.queue.num_rejected, self._rejection_reason, adapters=adapters)
 
     async def apply_settings(self, settings: FrontendSettings) -> None:
         self._auth.rules = _access_rules(settings)
+        self._adapters.update(settings.adapters)
         self._in_handover = settings.in_handover
         self._gates.apply_settings(settings)
         self._sandboxes.limits = get_sandbox_limits(settings, self._client.vllm_config)

@@ -333,6 +333,7 @@ class Frontend:
                 load=load,
                 non_finite_logits=self._client.non_finite.pop_outcomes(),
                 relayed=self._client.count_from(Origin.NODE) + held_relayed,
+                adapters=admission.adapters,
             )
         )
 

@@ -166,7 +166,7 @@ class Exchange:
         if self._readers:
             self._reader.set_paused(True)
         if not reply.sent_bytes:  # it starts again, on any weights
-            self._journal, self._request.needs = bytearray(), Needs()
+            self._journal, self._request.needs = bytearray(), Needs(self._request.needs.adapter)
         self._head, self._held, self._is_reported, self.daemon = None, bytearray(), False, attempt.daemon
         upstream, headers = self._shared.upstreams[attempt.daemon], [*outgoing.headers]
         if not any(name == b"host" for name, _ in headers):  # HTTP/1.0
@@ -174,6 +174,8 @@ class Exchange:
         # A response to HEAD has no body for a tunnel, and with the key, a client's probe would be taken for a poll.
         if outgoing.method != "HEAD" and not outgoing.target.startswith(tunnel.STATUS_PATH.encode()):
             headers.append(self._shared.key_header)
+        if adapter := self._request.needs.adapter:
+            headers.append((tunnel.ADAPTER_HEADER.encode(), adapter.encode()))
         if journal := bytes(self._journal):
             headers.append((tunnel.JOURNAL_BYTES_HEADER.encode(), b"%d" % len(journal)))
         if size := len(journal) + len(outgoing.body):

@@ -16,6 +16,7 @@ from typing import Final, Protocol, assert_never
 from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread, run_with_restart
 from elastic_daemon.controller.protocol import Identity, WeightFile
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
+from elastic_daemon.node.adapter_files import AdapterFiles
 from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, is_checkpoint_cached, list_weight_files
 from elastic_daemon.node.checkpoint_watch import watch_checkpoint
 from elastic_daemon.node.expert_copies.store import CopyStore
@@ -116,6 +117,7 @@ class Node:
             config.get_address, config.hosts_key, runtime, lambda: self.kv_pool.rank_bytes, owner.report
         )
         self.copies = CopyStore(runtime, owner.report)
+        self._adapters = AdapterFiles(runtime, owner.report, owner.check_runtime_dir)
         self._checkpoint = ResidentCheckpoint()
         self._hasher = WeightHasher(None if snapshot is None else snapshot.weight_digests)
         self._request: Configure | None = None
@@ -208,6 +210,7 @@ class Node:
     def kill_ranks(self) -> None:
         self.ranks.kill_all()
         self.kv_pool.clear()
+        self.handle(m.KeepAdapterFiles("", frozenset()))
 
     async def reset_counters(self) -> None:
         """Prepare for a daemon that counts epochs and incarnations from the start. No rank may be running."""
@@ -250,6 +253,8 @@ class Node:
                 self.copies.update(command)
             case m.ReceiveKv() | m.SendKv():
                 self._tasks.spawn(self._kv_endpoint.handle(command))
+            case m.KeepAdapterFiles() | m.ReadAdapterFile() | m.WriteAdapterFile():
+                self._tasks.spawn(self._adapters.handle(command))
             case m.PrefetchCheckpoint():
                 if self._config.runs_ranks and self._request and self.model and self.model.directory:
                     self._tasks.spawn(self._checkpoint.prefetch(Path(self.model.directory), self._request.arguments))
@@ -264,6 +269,7 @@ class Node:
         if command.is_light and await self._is_full_start_faster():
             command = replace(command, is_light=False)
         try:
+            await self._adapters.wait_until_complete()
             pids = await self.ranks.fork(self.kv_pool.assign(self._make_fork_request(command)))
         except ControlClosed:
             return  # the zygote has exited, which stops the owner
@@ -299,6 +305,7 @@ class Node:
             input_address=runtime.zmq_addresses["input_address"],
             output_address=runtime.zmq_addresses["output_address"],
             is_light=command.is_light,
+            adapters_dir=str(runtime.adapters_dir) if self._request and self._request.runtime_lora else None,
         )
 
     def _on_rank_report(self, report: m.RankExited | m.RankReaped) -> None:

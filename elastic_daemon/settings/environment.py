@@ -44,13 +44,12 @@ class VllmEnvVar:
 
 
 REASON_DEV_MODE = "development endpoints can stop or change single ranks without the daemon's knowledge"
-REASON_RUNTIME_LORA = "ranks that start later would lack the adapter; use `--lora-modules`"
 REASON_DP_ENV = "the daemon numbers and connects the ranks itself; use --data-parallel-size"
 
 VLLM_SERVER_ENV_VARS = (
     VllmEnvVar("VLLM_API_KEY", EnvVarEffect.SETTING, "the API key, if no other is given", "api_key"),
     VllmEnvVar("VLLM_SERVER_DEV_MODE", EnvVarEffect.REFUSED, REASON_DEV_MODE),
-    VllmEnvVar("VLLM_ALLOW_RUNTIME_LORA_UPDATING", EnvVarEffect.REFUSED, REASON_RUNTIME_LORA),
+    VllmEnvVar("VLLM_ALLOW_RUNTIME_LORA_UPDATING", EnvVarEffect.SETTING, "lets admins change adapters", "runtime_lora"),
     VllmEnvVar("VLLM_DEBUG_LOG_API_SERVER_RESPONSE", EnvVarEffect.REFUSED, "use the flag `enable_log_outputs`"),
     VllmEnvVar("VLLM_ENABLE_COHERE_API", EnvVarEffect.REFUSED, "the Cohere API is not served"),
     VllmEnvVar("VLLM_USE_RUST_FRONTEND", EnvVarEffect.REFUSED, "the daemon has its own front end"),

@@ -204,6 +204,7 @@ class Settings(BaseModel):
     integrity_checks: IntegrityChecks | None = Field(
         None, description="detect and repair corrupted weights and arithmetic; default: on"
     )
+    runtime_lora: bool = Field(False, description="let admins load and unload LoRA adapters while serving")
     hold_timeout: float = _reloadable(60.0, ge=0, description="seconds to hold requests while nothing is served")
     start_timeout: float = _reloadable(300.0, gt=0, description="seconds that a starting rank may make no progress")
     shutdown_timeout: float = _reloadable(
@@ -256,7 +257,7 @@ class Settings(BaseModel):
     head_timeout: float = Field(900.0, ge=0, description="seconds that worker nodes keep their ranks without a head")
     leader_lease: str | None = Field(None, description="Kubernetes Lease that elects one of several heads")
     commit_lease: str | None = Field(
-        None, min_length=1, description="Kubernetes Lease through which replicas agree on a Hugging Face commit"
+        None, min_length=1, description="Kubernetes Lease through which replicas agree on the model's commit"
     )
     evict_workers: str | None = Field(
         None, min_length=1, description="label selector of the worker pods, to evict one that has lost a GPU"

@@ -110,7 +110,9 @@ class SettingsSources:
         given = _resolve_layers(self._layers())
         for name, (variable, value) in settings_from_vllm_env(self.environ).items():
             if name not in given and f"{name}_file" not in given:
-                given[name] = SourcedValue((value,) if value else "", variable, variable)  # not split at commas
+                is_flag = Settings.model_fields[name].annotation is bool  # as in vLLM, it is off if empty
+                parsed = value.strip() or "0" if is_flag else (value,) if value else ""  # a key is not split at commas
+                given[name] = SourcedValue(parsed, variable, variable)
         _reject_empty_values(given)
         given = {name: _expand_home(entry) if name in PATH_SETTINGS else entry for name, entry in given.items()}
         values: dict[str, Any] = {name: entry.value for name, entry in given.items() if name in SETTING_NAMES}

@@ -30,7 +30,7 @@ WARNING_EVENTS: Final = frozenset({
 
 ERROR_EVENTS: Final = frozenset({
     "exit", "frontend_exited", "frontend_hung", "hold_over", "requests_given_up", "requests_lost", "stopped",
-    "unavailable", "corruption_detected", "unplanned_restart",
+    "unavailable", "corruption_detected", "unplanned_restart", "adapter_lost",
 })  # fmt: skip
 """Events that mean lost service, lost requests or wrong output."""
 

@@ -82,6 +82,9 @@ class Vllm032:
     def enable_lora_embeddings(self, _: LoRAConfig) -> None:
         """Let adapters change the embedding and the LM head, as 0.32 always does."""
 
+    def has_lora_embeddings(self, _: LoRAConfig) -> bool:
+        return True
+
     def sort_caches_for_block_copy(self, caches: list[torch.Tensor]) -> None:
         """Sort the largest cache first, so that a partial prefix hit (`--prefix-match-unit`) copies a whole block.
 
@@ -195,6 +198,9 @@ class Vllm036(Vllm032):
     def enable_lora_embeddings(self, lora_config: LoRAConfig) -> None:
         lora_config.enable_embedding_modules = True  # Otherwise vLLM silently drops these parts of an adapter.
         patches.apply("lora.allow_prompt_logprobs", LoRAConfig, validate_prompt_logprobs=lambda *_: None)
+
+    def has_lora_embeddings(self, lora_config: LoRAConfig) -> bool:
+        return bool(lora_config.enable_embedding_modules)
 
     def sort_caches_for_block_copy(self, _: list[torch.Tensor]) -> None:
         pass

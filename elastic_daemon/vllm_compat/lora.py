@@ -1,28 +1,32 @@
-"""Load the LoRA adapters of `--lora-modules` once, and keep them in memory.
+"""Read and validate LoRA adapters, each only once: a rank that starts months later must serve the same weights.
 
-Ranks and front ends are forked from the process that holds them. A rank that starts months later therefore serves the
-same weights even if the files changed, and no step depends on a disk.
+Those of `--lora-modules` stay in the zygote's memory. Later ones are copied to the runtime directory.
 """
 
 from __future__ import annotations
 
 import hashlib
 import io
+import json
+import math
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 import safetensors.torch
 import torch
-from vllm.config import ModelConfig
+from vllm.config import ModelConfig, VllmConfig
 from vllm.config.lora import LoRAConfig
 from vllm.lora.peft_helper import PEFTHelper
 from vllm.platforms import current_platform
 from vllm.transformers_utils.repo_utils import hf_api
 
+from elastic_daemon.controller.adapters import Adapter
 from elastic_daemon.errors import ConfigError, ElasticError
+from elastic_daemon.node.adapter_files import require_space
+from elastic_daemon.node.resources import require_memory
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.requests.tensor_checks import find_invalid_value
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
@@ -32,6 +36,8 @@ from watchdog.system.text_files import expand_user_path
 ADAPTER_CONFIG_FILE = "adapter_config.json"
 ADAPTER_WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 """The first one that exists is used, as in vLLM."""
+COPIES_IN_MEMORY = 3
+"""While an adapter is read and converted."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +48,7 @@ class LoRAAdapter:
     config: PEFTHelper
     tensors: Mapping[str, torch.Tensor]
     digest: str = ""
-    """Of the configuration and the weights as they were loaded. Nodes compare it."""
+    """Of the configuration and the weights as they were loaded. It identifies this version."""
 
     def __deepcopy__(self, _memo: dict[int, Any]) -> LoRAAdapter:
         """Share the weights between copies of the vLLM config that carries them."""
@@ -78,6 +84,35 @@ def load_lora_adapters(args: Namespace, config: LoRAConfig | None, model: ModelC
     return tuple(adapters)
 
 
+def list_initial_adapters(args: Namespace, adapters: Sequence[LoRAAdapter]) -> tuple[Adapter, ...]:
+    pairs = zip(args.lora_modules or (), adapters, strict=True)
+    return tuple(Adapter(module.name, module.path, adapter.digest) for module, adapter in pairs)
+
+
+def copy_adapter(args: Namespace, config: VllmConfig, name: str, path: str, output: Path) -> str:
+    """Validate an adapter, write it to one file, and return its digest. Raise ConfigError, or OSError for `output`."""
+    if config.lora_config is None:
+        raise ConfigError("the daemon was started without --enable-lora")
+    if name in (args.served_model_name or [args.model]):
+        raise ConfigError("the model has this name")
+    try:
+        adapter = _load_adapter(name, _resolve_adapter_dir(path), config.lora_config, config.model_config)
+        _require_finite(adapter, config.lora_config.lora_dtype)
+    except ConfigError as error:
+        raise ConfigError(f"{path}: {error}") from error
+    require_space(output.parent, sum(tensor.nbytes for tensor in adapter.tensors.values()))
+    tensors = {key: tensor.clone(memory_format=torch.contiguous_format) for key, tensor in adapter.tensors.items()}
+    output.write_bytes(safetensors.torch.save(tensors, {"config": json.dumps(asdict(adapter.config))}))
+    return adapter.digest
+
+
+def open_adapter_copy(path: Path) -> LoRAAdapter:
+    """Open what `copy_adapter` has written."""
+    with safetensors.safe_open(path, "pt") as file:
+        config = PEFTHelper(**json.loads(file.metadata()["config"]))
+        return LoRAAdapter(path.name, config, {key: file.get_tensor(key) for key in file.keys()}, path.name)  # noqa: SIM118
+
+
 def _adapter_error(module: Any, reason: object, error_type: type[ElasticError] = ConfigError) -> ElasticError:
     return error_type(f"--lora-modules {module.name}={module.path}: {reason}")
 
@@ -102,21 +137,30 @@ def _load_adapter(name: str, directory: Path, config: LoRAConfig, model: ModelCo
         positions = getattr(model.hf_text_config, "max_position_embeddings", None)
         helper = PEFTHelper.from_local_dir(str(directory), positions)
         helper.validate_legal(config)
+        if not math.isfinite(helper.vllm_lora_scaling_factor):
+            raise ValueError(f"lora_alpha is {helper.lora_alpha}")
     except OSError as error:
         raise ConfigError(f"{ADAPTER_CONFIG_FILE}: {error.strerror}") from error
-    except (TypeError, ValueError) as error:
+    except (AttributeError, TypeError, ValueError) as error:
         hint = "; raise --max-lora-rank" if "max_lora_rank" in str(error) else ""
         raise ConfigError(f"{ADAPTER_CONFIG_FILE}: {str(error).rstrip('.')}{hint}") from error
     digest = hashlib.sha256(repr(helper).encode())
-    return LoRAAdapter(name, helper, _load_tensors(directory, digest.update), digest.hexdigest()[:12])
+    return LoRAAdapter(name, helper, _load_tensors(directory, digest.update), digest.hexdigest()[:32])
 
 
 def _check_finite_weights(modules: Sequence[Any], adapters: Sequence[LoRAAdapter], dtype: torch.dtype) -> None:
     """Reject NaN and huge weights. This may start torch's thread pool, so call it in a fork."""
     for module, adapter in zip(modules, adapters, strict=True):
-        for name, tensor in adapter.tensors.items():
-            if problem := find_invalid_value(tensor, dtype):
-                raise _adapter_error(module, f"{name} has {problem}; use a checkpoint from before training diverged")
+        try:
+            _require_finite(adapter, dtype)
+        except ConfigError as error:
+            raise _adapter_error(module, error) from error
+
+
+def _require_finite(adapter: LoRAAdapter, dtype: torch.dtype) -> None:
+    for name, tensor in adapter.tensors.items():
+        if problem := find_invalid_value(tensor, dtype):
+            raise ConfigError(f"{name} has {problem}; use a checkpoint from before training diverged")
 
 
 def _load_tensors(directory: Path, on_read: Callable[[bytes], None]) -> dict[str, torch.Tensor]:
@@ -125,6 +169,7 @@ def _load_tensors(directory: Path, on_read: Callable[[bytes], None]) -> dict[str
     if file is None:
         raise ConfigError(f"no weights found (looked for {', '.join(ADAPTER_WEIGHT_FILES)})")
     try:
+        require_memory(COPIES_IN_MEMORY * file.stat().st_size)
         on_read(content := file.read_bytes())
         if file.suffix == ".safetensors":
             return safetensors.torch.load(content)

@@ -31,6 +31,8 @@ class RankPlan:
     on_progress: Callable[[], None] = lambda: None
     """Called for each tensor and kernel during startup, and during expert loads."""
     adapters: tuple[LoRAAdapter, ...] = field(default=(), repr=False)
+    adapters_dir: str | None = None
+    """Where the adapters that are loaded later appear, if any can be."""
     shard: int = 0
     shards: int = 1
     """The TP size. Shard 0 runs the engine core."""

@@ -64,7 +64,7 @@ class RankPeer(Peer[ToRank]):
         self._call_ids = itertools.count(1)
         self._closed = False
 
-    async def call(self, name: str, chunk: int = 0) -> Any:
+    async def call(self, name: str, argument: int | str = 0) -> Any:
         """Run a call in the rank and return its result.
 
         Raise ControlClosed if the rank exits first, TimeoutError after `CALL_TIMEOUT_S`, and RuntimeError if the call
@@ -74,7 +74,7 @@ class RankPeer(Peer[ToRank]):
             raise self._closed_error()
         call_id = next(self._call_ids)
         future = self._pending_calls[call_id] = asyncio.get_running_loop().create_future()
-        self.send(Call(call_id, name, chunk))
+        self.send(Call(call_id, name, argument))
         try:
             return await asyncio.wait_for(future, CALL_TIMEOUT_S)
         finally:

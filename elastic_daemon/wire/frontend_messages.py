@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.adapters import AdapterCatalog
 
 
 @dataclass(frozen=True)
@@ -44,7 +45,8 @@ class FrontendStats:
     report, by the lost or draining incarnation that they came from. `protected_share` is the fraction of the running
     requests' tokens that the pool holds, or null. `resuming` counts the moved requests that have had no token since.
     `load` is the autoscaler's input, or null while the group changes. `non_finite_logits` counts the attempts with such
-    logits that were resolved since the last report, by outcome.
+    logits that were resolved since the last report, by outcome. `adapters` are the digests of the LoRA adapters that
+    requests need.
     """
 
     in_flight: int
@@ -59,6 +61,7 @@ class FrontendStats:
     load: p.LoadSampled | None = None
     non_finite_logits: dict[str, int] = field(default_factory=dict)
     relayed: int = 0  # the part of `in_flight` that gateways would save
+    adapters: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -138,7 +141,7 @@ class FrontendSettings:
     mirror the daemon's settings.
 
     `in_handover` tells gateways that the next head takes over as soon as their requests have left. With `hosts_key`,
-    the gateways of worker nodes may connect.
+    the gateways of worker nodes may connect. `adapters` is null while they are those of `--lora-modules`.
     """
 
     keys: tuple[str, ...] = field(repr=False)
@@ -155,6 +158,7 @@ class FrontendSettings:
     in_handover: bool = False
     gateway_key: str | None = field(default=None, repr=False)
     hosts_key: str | None = None
+    adapters: AdapterCatalog | None = None
 
     @property
     def serves_gateways(self) -> bool:

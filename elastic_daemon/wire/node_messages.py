@@ -3,7 +3,7 @@
 They are method calls on the head node, and cross the agent's connection on a worker node.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from elastic_daemon.controller.protocol import CopiesDropped, CopiesListed, GpuSeen, Standstill, WeightFile
@@ -100,9 +100,38 @@ class SendKv:
     timeout_s: float
 
 
+@dataclass(frozen=True)
+class KeepAdapterFiles:
+    """Ranks need the LoRA adapters with these `digests`, and no others. Each `call` gets an `AdapterFileReply`."""
+
+    call: str
+    digests: frozenset[str]
+
+
+@dataclass(frozen=True)
+class ReadAdapterFile:
+    """Send the chunk at `offset` of the adapter with this `digest`, in reply to `call`."""
+
+    call: str
+    digest: str
+    offset: int
+
+
+@dataclass(frozen=True)
+class WriteAdapterFile:
+    """Write `data` at `offset` of the adapter with this `digest`, which is complete at `size`, and reply to `call`."""
+
+    call: str
+    digest: str
+    offset: int
+    data: bytes = field(repr=False)
+    size: int
+
+
+AdapterFileCommand = KeepAdapterFiles | ReadAdapterFile | WriteAdapterFile
 NodeCommand = (
     StartRank | KillRank | WatchLifeline | FenceEpoch | ReleaseGpu | PrefetchCheckpoint | KnownCopies | ReceiveKv
-    | SendKv
+    | SendKv | AdapterFileCommand
 )  # fmt: skip
 
 
@@ -189,7 +218,18 @@ class KvTransferEnded:
     error: str | None = None
 
 
+@dataclass(frozen=True)
+class AdapterFileReply:
+    """The result of a `call`: the `digests` that the node has, the `data` of a file of this `size`, or an `error`."""
+
+    call: str
+    digests: frozenset[str] = frozenset()
+    data: bytes = field(default=b"", repr=False)
+    size: int = 0
+    error: str = ""
+
+
 NodeReport = (
     DownloadProgress | RankForked | RankForkFailed | RankExited | RankReaped | EpochFenced | NodeGpus | NodeVerdict
-    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | KvPortOpened | KvTransferEnded
+    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | KvPortOpened | KvTransferEnded | AdapterFileReply
 )  # fmt: skip

@@ -58,15 +58,16 @@ class Rendezvous:
 
 @dataclass(frozen=True)
 class Call:
-    """A query for `/experts` or `/experts/verify`. The `Reply` has the same `id`.
+    """A query of a control route. The `Reply` has the same `id`.
 
-    `name` is `expert_map`, for the local expert map, or `wrong_slots`, which verifies one `chunk` of the slots and
-    returns null after the last chunk.
+    `name` is `expert_map`, for the local expert map; `wrong_slots`, which verifies the chunk of the slots with the
+    number `argument` and returns null after the last one; or `check_adapter`, which returns why the LoRA adapter with
+    the digest `argument` cannot be served, or null.
     """
 
     id: int
     name: str
-    chunk: int = 0
+    argument: int | str = 0
 
 
 Instruction = p.RankAction | Call

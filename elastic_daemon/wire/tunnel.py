@@ -18,6 +18,8 @@ HEADER_PREFIX: Final = "x-elastic-gateway-"
 KEY_HEADER: Final = f"{HEADER_PREFIX}key"
 JOURNAL_BYTES_HEADER: Final = f"{HEADER_PREFIX}journal-bytes"
 WEIGHTS_HEADER: Final = f"{HEADER_PREFIX}weights"
+ADAPTER_HEADER: Final = f"{HEADER_PREFIX}adapter"
+"""The digest of the adapter with which a request has begun."""
 FORWARDED_FOR: Final = b"x-forwarded-for"
 """A gateway adds this last, with its client's address."""
 CONTENT_TYPE: Final = "application/vnd.elastic-daemon.tunnel.v1"
@@ -57,7 +59,7 @@ class ServerStatus(msgspec.Struct, frozen=True):
     """What a daemon can do. `weights` identifies the model, and `models` has the digest of each name's adapter, or "".
 
     Without `has_room`, a new request would wait or be rejected. `stalled_s` is as in `Progress`. `edge` has the options
-    of `add_edge_middleware`.
+    of `add_edge_middleware`. `retired` has the names and digests of adapters that only serve requests that have begun.
     """
 
     state: ServerState
@@ -69,6 +71,7 @@ class ServerStatus(msgspec.Struct, frozen=True):
     max_body_bytes: int = 1 << 62
     stores_responses: bool = False
     edge: dict[str, Any] = {}
+    retired: frozenset[tuple[str, str]] = frozenset()
 
 
 _PROGRESS: Final = struct.Struct("!Bf?")

@@ -4,6 +4,7 @@ import hashlib
 from dataclasses import dataclass, field
 
 from elastic_daemon.checkpoint.file_identity import FileIdentities
+from elastic_daemon.controller.adapters import Adapter
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.wire.frontend_messages import FrontendSettings
@@ -17,7 +18,7 @@ class Configure:
     `survive_losses` simultaneous losses. `experimental` allows untested features, and `single_node` rules out worker
     nodes. `commit` pins a Hugging Face model to the head node's revision. `stall_timeout_s` limits a stalled download.
     `kv_pool` asks for the KV pool, with `kv_pool_bytes` per rank (0: each node chooses). `integrity_checks` applies
-    to all ranks, because they run the checks in the same steps.
+    to all ranks, because they run the checks in the same steps. With `runtime_lora`, adapters can be loaded later.
     """
 
     arguments: tuple[str, ...]
@@ -33,6 +34,7 @@ class Configure:
     kv_pool: bool = False
     kv_pool_bytes: int = 0
     integrity_checks: bool = False
+    runtime_lora: bool = False
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,8 @@ class ForkRank:
     and connects to the supervisor at `control_socket` and to the front end at `input_address` and `output_address`. Its
     paths are `fence_word`, `scratch_dir`, `heartbeat_dir` and `host_copies_dir` (null without host copies).
     `kv_pool_dir` holds the node's KV pool (null without one), in which the rank's shards may allocate `kv_pool_bytes`
-    in total. With 0 bytes, the rank only reads. If it `is_light`, it may read only a few experts.
+    in total. With 0 bytes, the rank only reads. If it `is_light`, it may read only a few experts. `adapters_dir` has
+    the LoRA adapters that are loaded while serving, and is null if none can be.
     """
 
     rank: int
@@ -71,6 +74,7 @@ class ForkRank:
     kv_pool_dir: str | None = None
     kv_pool_bytes: int = 0
     is_light: bool = False
+    adapters_dir: str | None = None
 
     @property
     def title(self) -> str:
@@ -102,6 +106,32 @@ class ForkFrontend:
 
 
 @dataclass(frozen=True)
+class ForkAdapterReader:
+    """Fork a process that copies the LoRA adapter `name` from `path` to the file `output`. The reply is `Forked`.
+
+    The process writes an `AdapterRead` to the file `result`, and exits.
+    """
+
+    name: str
+    path: str
+    output: str
+    result: str
+
+    @property
+    def title(self) -> str:
+        return "adapter reader"
+
+
+@dataclass(frozen=True)
+class AdapterRead:
+    """An adapter's `digest`, or an `error`, which is the adapter's fault unless it `is_temporary`."""
+
+    digest: str = ""
+    error: str = ""
+    is_temporary: bool = False
+
+
+@dataclass(frozen=True)
 class Reap:
     """Wait for the child `pid` to exit, reap it and kill its TP workers. The reply is `Reaped`."""
 
@@ -121,7 +151,7 @@ class GetModelDigest:
     """Request the `ModelDigest`, which all nodes must agree on."""
 
 
-ForkRequest = ForkRank | ForkFrontend
+ForkRequest = ForkRank | ForkFrontend | ForkAdapterReader
 ToZygote = Configure | CheckAccess | ForkRequest | Reap | ListChildren | GetModelDigest
 
 
@@ -136,7 +166,8 @@ class ModelInfo:
     `kv_pool_refusal` says why this configuration cannot use the KV pool. A rank's KV cache takes `kv_bytes_per_token`
     over all its shards, and `kv_cache_bytes` in total; both are 0 if unknown. `kv_offload_bytes` is a rank's
     `--kv-offloading-size`, which its segment of the pool also provides. `config_digest` covers what determines
-    the answers besides the tensors. `vllm_version` is the one that ranks and front end run.
+    the answers besides the tensors. `vllm_version` is the one that ranks and front end run. `adapters` are those of
+    `--lora-modules`.
     """
 
     model: str
@@ -155,6 +186,7 @@ class ModelInfo:
     kv_offload_bytes: int = field(default=0, compare=False)
     config_digest: str = field(default="", compare=False)
     vllm_version: str = field(default="", compare=False)
+    adapters: tuple[Adapter, ...] = field(default=(), compare=False)
 
     def identify_weights(self, tensors_digest: str) -> str:
         """Return an id that is equal for two daemons if a response that began on one can continue on the other."""

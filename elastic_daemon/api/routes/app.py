@@ -14,6 +14,7 @@ from elastic_daemon.api.error_responses import bad_request, error_response, not_
 from elastic_daemon.api.group_reports import PlacementCache, RecoveryHistory
 from elastic_daemon.api.no_source_reads import NoSourceLookupRoute
 from elastic_daemon.api.paths import is_control_path
+from elastic_daemon.api.routes.adapters import AdapterPlane, make_adapter_router
 from elastic_daemon.api.routes.event_stream import MAX_STREAMS, EventStream, EventStreams
 from elastic_daemon.api.routes.operator import OperatorPlane, make_operator_router
 from elastic_daemon.api.routes.request_bodies import InvalidBody
@@ -27,7 +28,7 @@ PROBE_METHODS = ["GET", "HEAD", "OPTIONS"]
 RANK_CALL_ERRORS = (TimeoutError, ControlClosed, RuntimeError)
 
 
-class ControlPlane(OperatorPlane, Protocol):
+class ControlPlane(OperatorPlane, AdapterPlane, Protocol):
     """The supervisor, as the routes see it."""
 
     events: EventLog
@@ -136,6 +137,7 @@ def make_control_app(plane: ControlPlane) -> FastAPI:
         return Response(json.dumps(plane.diagnostics(), default=str), media_type="application/json")
 
     app.include_router(make_operator_router(plane))
+    app.include_router(make_adapter_router(plane))
     add_dashboard_routes(app)
 
     @app.api_route(

@@ -9,8 +9,14 @@ from fastapi.openapi.utils import get_openapi
 from pydantic import BaseModel
 
 from elastic_daemon import __version__
-from elastic_daemon.api.paths import is_mutating_request, needs_admin
-from elastic_daemon.api.routes.request_bodies import OperationBody, ScaleBody, SwitchBody
+from elastic_daemon.api.paths import LOAD_ADAPTER_PATH, UNLOAD_ADAPTER_PATH, is_mutating_request, needs_admin
+from elastic_daemon.api.routes.request_bodies import (
+    LoadAdapterBody,
+    OperationBody,
+    ScaleBody,
+    SwitchBody,
+    UnloadAdapterBody,
+)
 
 REQUEST_BODIES: Mapping[str, type[BaseModel]] = {
     "/scale_elastic_ep": ScaleBody,
@@ -19,6 +25,8 @@ REQUEST_BODIES: Mapping[str, type[BaseModel]] = {
     "/ranks/{rank}/release": OperationBody,
     "/automation": SwitchBody,
     "/autoscale": SwitchBody,
+    LOAD_ADAPTER_PATH: LoadAdapterBody,
+    UNLOAD_ADAPTER_PATH: UnloadAdapterBody,
 }
 
 ERROR_SCHEMA = {

@@ -13,6 +13,7 @@ MAX_BODY_BYTES = 64 << 10
 MAX_TIMEOUT_S = 86_400.0
 DRAIN_TIMEOUT_S = 120.0  # vLLM's default
 MAX_ECHO_CHARS = 80
+PRINTABLE = r"^[^\x00-\x1f]*$"
 
 Seconds = Annotated[float, Field(gt=0, le=MAX_TIMEOUT_S, allow_inf_nan=False)]
 
@@ -45,6 +46,19 @@ class ScaleBody(OperationBody):
 
 class SwitchBody(_StrictModel):
     enabled: bool
+
+
+class UnloadAdapterBody(BaseModel):
+    """As in vLLM, values are converted and other fields are ignored."""
+
+    lora_name: Annotated[str, Field(min_length=1, max_length=256, pattern=PRINTABLE)]
+
+
+class LoadAdapterBody(UnloadAdapterBody):
+    """`lora_path` is a directory on the head node, or a Hugging Face repository. `load_inplace` allows replacing."""
+
+    lora_path: Annotated[str, Field(min_length=1, max_length=4096, pattern=PRINTABLE)]
+    load_inplace: bool = False
 
 
 async def read_body[BodyT: BaseModel](request: Request, model: type[BodyT]) -> BodyT:

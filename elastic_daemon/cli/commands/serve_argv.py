@@ -22,8 +22,8 @@ SHORT_FLAGS = {"-dp": "--data-parallel-size"}
 FLAG_PATTERN = re.compile(r"-(?!\d+$|\d*\.\d+$)[^\s=]+(=|$)")
 """Matches flags as argparse does: negative numbers and strings with spaces are values."""
 
-MODEL_PATH_PATTERN = re.compile(r"[\w.~-]*(/[\w.~-]*)+")
-"""Matches a directory path or a Hugging Face id."""
+MODEL_PATH_PATTERN = re.compile(r"(\w+://)?[\w.~-]*(/[\w.~-]*)+")
+"""Matches a directory path, a URL or a Hugging Face id."""
 
 HELP_SEARCH_PREFIX = "--help="
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.adapters import AdapterCatalog
 from elastic_daemon.controller.capacity.gpu_pool import node_of
 from elastic_daemon.controller.integrity.doubted_steps import first_step, merge_spans
 
@@ -57,7 +58,7 @@ class ReplicatedState:
     `config` is a digest of the model and the rank settings. `lineage` is the id of the head that started the group, and
     `generation` counts the adoptions since then. `revision` orders the states of one generation. `commit` is that
     of a Hugging Face model, which `config` does not cover. `heads` is from `list_heads`. `is_stopping` is whether the
-    head was asked to stop.
+    head was asked to stop. `adapters` is null while they are those of `--lora-modules`.
     """
 
     config: str
@@ -69,6 +70,7 @@ class ReplicatedState:
     commit: str = ""
     heads: tuple[str, ...] = ()
     is_stopping: bool = False
+    adapters: AdapterCatalog | None = None
 
 
 @dataclass(frozen=True)

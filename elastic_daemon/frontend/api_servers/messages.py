@@ -60,6 +60,7 @@ class ApiServerStatus:
     rejection_reason: str | None
     drained: bool = False
     held_relayed: int = 0  # the part of `held` that came through a gateway
+    adapters: frozenset[str] = frozenset()  # as in `AdmissionStats`
 
 
 @dataclass(frozen=True)

@@ -476,7 +476,8 @@ class ApiServerPool:
         reason = reasons[0] if reasons and None not in reasons else None  # only if all API servers reject
         rejected = self._rejected_by_exited + sum(status.rejected for status in statuses)
         held, relayed = sum(status.held for status in statuses), sum(status.held_relayed for status in statuses)
-        return AdmissionStats(rejected, reason, held, relayed)
+        adapters = frozenset(digest for status in statuses for digest in status.adapters)
+        return AdmissionStats(rejected, reason, held, relayed, adapters)
 
     async def aclose(self) -> None:
         for process in self._processes:

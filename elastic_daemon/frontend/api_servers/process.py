@@ -169,7 +169,8 @@ class ApiServerProcess:
     def _send_status(self) -> None:
         api, stats, availability = self._api, self._api.admission_stats, self._client.availability
         counts = api.connections, self._connections_received, availability.num_held, stats.rejected
-        self._send(ApiServerStatus(*counts, stats.rejection_reason, api.drained, availability.num_held_relayed))
+        relayed = availability.num_held_relayed
+        self._send(ApiServerStatus(*counts, stats.rejection_reason, api.drained, relayed, stats.adapters))
 
     async def _report_drained(self) -> None:
         await self._api.wait_drained()

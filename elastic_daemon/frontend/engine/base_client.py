@@ -138,7 +138,7 @@ class BaseEngineClient(AsyncMPClient):
         raise NotImplementedError
 
     async def add_lora_async(self, lora_request: LoRARequest) -> bool:
-        """Do nothing: every rank has all adapters in memory. vLLM calls this at startup, possibly before any rank."""
+        """Do nothing: ranks load adapters when requests need them. vLLM calls this at startup, before any rank."""
         return True
 
     def get_kv_event_sources(self) -> dict[int, Any]:

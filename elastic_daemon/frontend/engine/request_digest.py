@@ -22,7 +22,7 @@ def digest_request(request: EngineCoreRequest) -> bytes:
         }
         params.output_kind = None  # some clients repeat a failed stream without streaming
     media = [feature.identifier for feature in request.mm_features or ()]
-    adapter = request.lora_request and request.lora_request.lora_name
+    adapter = request.lora_request and request.lora_request.lora_path
     digest = xxh3_128(msgspec.msgpack.encode((params, media, adapter, is_grouped), enc_hook=repr, order="sorted"))
     if request.prompt_token_ids is not None:  # a list or an array
         digest.update(np.asarray(request.prompt_token_ids, np.int32).tobytes())

@@ -9,7 +9,7 @@ import asyncio
 import secrets
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final
 
@@ -69,18 +69,13 @@ class ResumeError(Exception):
 class Journal:
     """The journal of one request on this server. `recorded` are the entries of earlier servers. Raise ResumeError."""
 
-    def __init__(
-        self,
-        weights: str,
-        recorded: bytes = b"",
-        models: Mapping[str, str] | None = None,
-        fingerprint: str | None = None,
-    ) -> None:
-        self.models = models or {}  # as in `ServerStatus`
+    def __init__(self, weights: str, recorded: bytes = b"", adapter: str = "", fingerprint: str | None = None) -> None:
+        """`adapter` is the digest of the one that an earlier server has selected."""
+        self.on_adapter_selected: Callable[[], None] = lambda: None
         self._unsent: list[bytes] = []
         self.failure: str | None = None  # why the response cannot be resumed
         self.is_interrupted = False  # the daemon has given the request up, through no fault of its own
-        self.needs = Needs()
+        self.needs = Needs(adapter)
         self._prompt_count = 0
         try:  # entries are framed like the tunnel's frames, with a kind that has no meaning here
             entries = [_DECODER.decode(entry) for _, entry in FrameReader().feed(recorded)]
@@ -99,6 +94,10 @@ class Journal:
             self._outputs.setdefault(output.prompt, []).append(output)
         self._is_taken = False
         self._waiters: dict[int, asyncio.Future[None]] = {}  # by prompt, in order of arrival
+
+    def select_adapter(self, digest: str) -> None:
+        self.needs = Needs(digest, self.needs.context)
+        self.on_adapter_selected()
 
     def add_prompt(self) -> tuple[int, list[Output]]:
         """Return the index of the request's next prompt, and its recorded outputs."""

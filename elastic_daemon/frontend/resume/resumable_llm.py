@@ -24,7 +24,7 @@ class ResumableAsyncLLM(RegeneratingAsyncLLM):
         if (journal := CURRENT_JOURNAL.get()) is None or sampling_params.output_kind != RequestOutputKind.DELTA:
             return outputs
         client = cast(BaseEngineClient, self.engine_core)
-        adapter = journal.models.get(lora.lora_name, "") if (lora := kwargs.get("lora_request")) else ""
+        adapter = lora.lora_path if (lora := kwargs.get("lora_request")) else ""
         stream = PromptStream(journal, client, self.model_config, prompt, sampling_params, adapter)
         return stream.run(request_id, outputs)
 

@@ -35,6 +35,7 @@ FROM_NODE: Final = "elastic_from_node"
 
 _KEY_HEADER: Final = wire.KEY_HEADER.encode()
 _JOURNAL_BYTES_HEADER: Final = wire.JOURNAL_BYTES_HEADER.encode()
+_ADAPTER_HEADER: Final = wire.ADAPTER_HEADER.encode()
 _HEADER_PREFIX: Final = wire.HEADER_PREFIX.encode()
 _WEIGHTS: Final = wire.WEIGHTS_HEADER.encode()
 _HEADERS: Final = (
@@ -47,12 +48,11 @@ _HEADERS: Final = (
 def describe_capabilities(deployment: Deployment) -> ServerStatus:
     """Return the parts of the status that never change."""
     args = deployment.args
-    models = dict.fromkeys(args.served_model_name or [args.model], "")
     return ServerStatus(
         ServerState.UNAVAILABLE,
         "",
         has_room=False,
-        models=models | {adapter.name: adapter.digest for adapter in deployment.adapters},
+        models=dict.fromkeys(args.served_model_name or [args.model], ""),
         max_model_len=deployment.config.model_config.max_model_len,
         stores_responses=envs.VLLM_ENABLE_RESPONSES_API_STORE,
         edge={name: getattr(args, name) for name in EDGE_OPTIONS},
@@ -73,8 +73,7 @@ class TunnelMiddleware:
     ) -> None:
         self._app, self._key, self._client = app, None if key is None else key.encode(), client
         self._get_state, self._get_status, self._fingerprint = get_state, get_status, fingerprint
-        status = get_status(ServerState.UNAVAILABLE)
-        self._models, self._root_path = status.models, status.edge["root_path"]
+        self._root_path = get_status(ServerState.UNAVAILABLE).edge["root_path"]
         self._tunnels: set[_Tunnel] = set()
         self._tasks = BackgroundTasks(lambda _: None)
         self._burst: list[Outbox] = []
@@ -100,14 +99,17 @@ class TunnelMiddleware:
             tunnel = _Tunnel(
                 scope, Outbox(send, self._burst), self._client, get_state if needs_rank else lambda: ServerState.READY
             )
-            return await self._serve(scope, receive, send, tunnel, int(headers.get(_JOURNAL_BYTES_HEADER, 0)))
+            return await self._serve(scope, receive, send, tunnel, headers)
         await response(scope, receive, send)
 
     def _get_state_for_node(self) -> ServerState:
         """A worker node has no other daemon to turn to, so its clients get this one's own refusals."""
         return state if (state := self._get_state()) is ServerState.HANDING_OVER else ServerState.READY
 
-    async def _serve(self, scope: Scope, receive: Receive, send: Send, tunnel: _Tunnel, journal_bytes: int) -> None:
+    async def _serve(
+        self, scope: Scope, receive: Receive, send: Send, tunnel: _Tunnel, headers: dict[bytes, bytes]
+    ) -> None:
+        journal_bytes = int(headers.get(_JOURNAL_BYTES_HEADER, 0))
         # This tells the gateway that the request has arrived, and so may be to blame if this server dies.
         weights = self._client.membership.weights
         await send({"type": "http.response.start", "status": 200, "headers": [*_HEADERS, (_WEIGHTS, weights.encode())]})
@@ -119,7 +121,9 @@ class TunnelMiddleware:
             self._tasks.spawn(self._send_states())
         try:
             recorded, receive = await _read_journal(receive, journal_bytes)
-            tunnel.journal = journal = Journal(weights, recorded, self._models, self._fingerprint)
+            adapter = headers.get(_ADAPTER_HEADER, b"").decode("latin-1")
+            tunnel.journal = journal = Journal(weights, recorded, adapter, self._fingerprint)
+            journal.on_adapter_selected = lambda: self._tasks.spawn(tunnel.send_adapter(journal))
             CURRENT_JOURNAL.set(journal)
             CURRENT_IDS.set(journal.ids)
             IS_RESUMED.set(bool(recorded))
@@ -206,6 +210,12 @@ class _Tunnel:
         if not self.is_ended:
             self.is_ended = True
             await self._outbox.send(encode_frame(kind, reason.encode()), more=False)
+
+    async def send_adapter(self, journal: Journal) -> None:
+        """A response that is not streamed has no other frame until it is complete."""
+        with contextlib.suppress(RuntimeError):  # the response ended while this waited for the socket
+            if not self.is_ended:
+                await self._outbox.send(encode_frame(Frame.NEEDS, msgspec.msgpack.encode(journal.needs)), more=True)
 
     async def send_progress(self, progress: Progress) -> None:
         with contextlib.suppress(RuntimeError):  # the response ended while this waited for the socket

@@ -16,7 +16,7 @@ MAX_SHARED: Final = 4
 def find_capable(daemons: Collection[Daemon], request: Request) -> list[Daemon]:
     """Return the daemons that could serve the request when they were last seen, and have not refused it."""
     if request.demand.kind is Kind.CONTROL:
-        return list(daemons)
+        return [one for one in daemons if request.demand.upstream in (None, one.url)]
     known = {one: one.last_status for one in daemons if one.last_status is not None}
     if request.has_begun:
         capable = [one for one, status in known.items() if _can_continue(status, request)]
@@ -32,14 +32,21 @@ def find_capable(daemons: Collection[Daemon], request: Request) -> list[Daemon]:
 
 def _can_begin(status: ServerStatus, request: Request) -> bool:
     demand = request.demand
-    return (demand.model is None or demand.model in status.models) and demand.body_bytes <= status.max_body_bytes
+    has_model = demand.model is None or demand.model in status.models or _has_retired(status, request)
+    return has_model and demand.body_bytes <= status.max_body_bytes
+
+
+def _has_retired(status: ServerStatus, request: Request) -> bool:
+    return (request.demand.model, request.needs.adapter) in status.retired
 
 
 def _can_continue(status: ServerStatus, request: Request) -> bool:
     return (
         _can_begin(status, request)
         and status.weights == request.weights
-        and status.models.get(request.demand.model or "", "") == request.needs.adapter
+        and (
+            status.models.get(request.demand.model or "", "") == request.needs.adapter or _has_retired(status, request)
+        )
         and status.max_model_len >= request.needs.context
     )
 

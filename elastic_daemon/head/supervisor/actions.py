@@ -9,6 +9,7 @@ from typing import assert_never
 from elastic_daemon.api.operation_tracker import OperationTracker
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity.gpu_pool import node_of
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.experts.respread import plan_respread
 from elastic_daemon.head.supervisor.http.restart_gate import RestartGate, choose_gate_state
@@ -58,6 +59,7 @@ class ActionExecutor:
             case p.CheckFinished():
                 links.frontend.report_check_finished(action)
             case p.StartRank():
+                links.adapters.prepare_node(node_of(action.gpus))
                 links.nodes.start_rank(action, links.get_settings())
             case p.KillRank():
                 if action.corrupted:  # its requests did not cause its exit

@@ -24,6 +24,7 @@ from elastic_daemon.cluster.kubernetes.decisions import ServingLeader, describe_
 from elastic_daemon.cluster.standby_backlog import ListenBacklog, refuse_clients
 from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.adapters import AdapterCatalog
 from elastic_daemon.controller.nodes.admission import JoinRequirements
 from elastic_daemon.controller.nodes.head_failover import Adoption, HeadInfo, ReplicatedState, make_portable
 from elastic_daemon.controller.nodes.roster import Roster
@@ -166,11 +167,13 @@ class Head:
                 self._record_restart("takeover")
         return adoption
 
-    def replicate(self, snapshot: p.ControllerSnapshot, barred: Mapping[str, str]) -> None:
+    def replicate(
+        self, snapshot: p.ControllerSnapshot, barred: Mapping[str, str], adapters: AdapterCatalog | None
+    ) -> None:
         if (head := self.saved_state) is not None:
             version = head.lineage, head.generation, time.monotonic_ns()  # it keeps rising in the next supervisor
             state = make_portable(snapshot), dict(barred), self._commit
-            replicated = ReplicatedState(self._config_digest, *version, *state, heads=head.heads)
+            replicated = ReplicatedState(self._config_digest, *version, *state, heads=head.heads, adapters=adapters)
             has_stopped = snapshot.ended is not None and snapshot.ended[0] == EXIT_STOPPED
             self._agents.replicate(replace(replicated, is_stopping=has_stopped or snapshot.stop_by is not None))
             if self._election is not None:

@@ -127,6 +127,8 @@ class Supervisor:
         try:
             await self._start()
             result = await self._serve()
+            if result.code == 0:
+                links.adapters.forget()
             links.master.send(DaemonExiting())
             self._http.close()
             await self._control.close()
@@ -223,6 +225,8 @@ class Supervisor:
         links, settings = self.links, self.settings
         yield "loop_lag", partial(monitor_loop_lag, links.metrics.loop_lag.observe)
         yield "state_writer", self._persistence.writer.retry_failed_writes
+        if settings.runtime_lora:
+            yield "adapters", links.adapters.run
         if settings.host_copies_enabled:
             yield "resident_checkpoint", partial(keep_checkpoint_cached, self._needs_checkpoint, links.nodes.broadcast)
         if settings.host_copies_for_peers:

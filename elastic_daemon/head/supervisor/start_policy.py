@@ -40,6 +40,7 @@ def make_configure_request(settings: Settings) -> Configure:
         kv_pool=not settings.kv_pool_off_reason,
         kv_pool_bytes=settings.kv_pool_bytes,
         integrity_checks=settings.integrity_checks_enabled,
+        runtime_lora=settings.runtime_lora,
     )
 
 

@@ -53,7 +53,11 @@ class Startup:
         """Configure the model, find the GPUs and wait for the worker nodes. Raise ElasticError."""
         if self.links.get_settings().hosts_listen is not None:
             await self.links.head.start(None if self.predecessor is None else self.predecessor.head)
-        return await (self._prepare_first() if self.predecessor is None else self._prepare_takeover(self.predecessor))
+        if self.predecessor is not None:
+            return await self._prepare_takeover(self.predecessor)
+        prepared = await self._prepare_first()
+        await self.links.adapters.restore(prepared.adoption)
+        return prepared
 
     async def create_controller(self, prepared: Prepared) -> tuple[Controller, tuple[p.Action, ...]]:
         """Wait for the running ranks, if there are any, and return the controller with its first actions."""

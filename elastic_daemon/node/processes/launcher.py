@@ -148,6 +148,7 @@ def child_environment(interface: str | None = None) -> dict[str, str]:
     # Every group would rendezvous at this address, even the single-member groups that ranks create at startup.
     env.pop("NCCL_COMM_ID", None)
     env.pop("VLLM_DISTRIBUTED_USE_SPLIT_GROUP", None)  # with it, those groups would listen on Gloo's ports
+    env.pop("VLLM_ALLOW_RUNTIME_LORA_UPDATING", None)  # with it, a request could have a plugin load an adapter
     if env.get("VLLM_NO_USAGE_STATS", "").strip().lower() not in FALSE_VALUES:
         env["VLLM_NO_USAGE_STATS"] = "1"  # with `true`, vLLM would still send them
     env["MAX_JOBS"] = env.get("MAX_JOBS") or str(max_compiler_jobs())

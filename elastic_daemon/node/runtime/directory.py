@@ -16,6 +16,9 @@ from typing import Final
 from elastic_daemon.errors import StartError
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.files import (
+    ADAPTER_CATALOG,
+    ADAPTER_FILE,
+    ADAPTERS_DIR,
     FALLBACK_TEMP_DIR,
     SOCKET_NAMES,
     SUBDIR_PATTERNS,
@@ -95,6 +98,21 @@ class RuntimePaths:
         """A link to the directory of the KV pool, which is on a tmpfs even if this one is not."""
         return self.scratch / "kv-pool"
 
+    @property
+    def adapters_dir(self) -> Path:
+        """The directory of the LoRA adapters that were loaded while serving."""
+        return self.stable_path / ADAPTERS_DIR
+
+    @property
+    def adapter_catalog(self) -> Path:
+        return self.stable_path / ADAPTER_CATALOG
+
+    def list_adapters(self) -> frozenset[str]:
+        """Return the digests of the complete adapter files."""
+        with contextlib.suppress(OSError):
+            return frozenset(filter(ADAPTER_FILE.fullmatch, os.listdir(self.adapters_dir)))
+        return frozenset()
+
     def expert_copy_path(self, layer: int, expert: int) -> Path:
         return self.experts_dir / expert_copy_name(layer, expert)
 
@@ -130,6 +148,7 @@ class RuntimeDir(RuntimePaths):
         self.extra_pinned: Collection[str] = ()
         """Further names to keep open, in addition to `PINNED_FILES`."""
         self._subdirs = list(SUBDIR_PATTERNS)
+        self._pinned_adapters: set[str] = set()
         self._pinned_fds: dict[str, int] = {}
         self._previously_missing: set[str] = set()
         self._next_check_at = 0.0
@@ -236,10 +255,15 @@ class RuntimeDir(RuntimePaths):
         for subdir in self._subdirs:
             with contextlib.suppress(FileExistsError):
                 os.mkdir(subdir, 0o700, dir_fd=self._directory.fd)
+                immediately |= subdir == ADAPTERS_DIR
+        adapters = {f"{ADAPTERS_DIR}/{digest}" for digest in self.list_adapters()}
+        # Single adapters are deleted on purpose.
+        self._pinned_adapters = adapters | self._pinned_adapters if immediately else adapters
         missing: set[str] = set()
-        for name in self._pinned_fds.keys() - {*PINNED_FILES, *self.extra_pinned}:
+        names = {*PINNED_FILES, *self.extra_pinned, *self._pinned_adapters}
+        for name in self._pinned_fds.keys() - names:
             os.close(self._pinned_fds.pop(name))
-        for name in (*PINNED_FILES, *self.extra_pinned):
+        for name in names:
             try:
                 status = os.stat(name, dir_fd=self._directory.fd)
             except FileNotFoundError:

@@ -29,11 +29,17 @@ FALLBACK_HOME: Final = "elastic-daemon-home"
 FALLBACK_TEMP_DIR: Final = "elastic-daemon-tmp"
 """Likewise, a temporary directory for systems without a writable one."""
 
+ADAPTERS_DIR: Final = "adapters"
+ADAPTER_CATALOG: Final = f"{ADAPTERS_DIR}/catalog.json"
+"""While it exists, the daemon has not been stopped on request, and the adapters stay for its restart."""
+ADAPTER_FILE: Final = re.compile(r"[0-9a-f]{32}")
+
 SUBDIR_PATTERNS: Final[Mapping[str, re.Pattern[str]]] = {
     "scratch": re.compile(
         r"fence|store|kv-pool|state-dir|torch-\d+|lifeline-\d+(-\d+)?|references-[\d.-]+|weights-\w+"
     ),
     "experts": re.compile(r"\d+-\d+\.expert|\.rank-\d+(-\d+)?\.tmp"),
+    ADAPTERS_DIR: re.compile(rf"{ADAPTER_FILE.pattern}(\.part)?|incoming-[0-9a-f]{{16}}(\.json)?"),
 }
 """The names of the files that a daemon creates in each subdirectory."""
 
@@ -223,6 +229,10 @@ def _clear_subdir(dir_fd: int, subdir: str) -> None:
         if subdir == "scratch":
             for name in (FALLBACK_HOME, FALLBACK_TEMP_DIR):
                 shutil.rmtree(name, ignore_errors=True, dir_fd=fd)  # does not follow symlinks
+        if subdir == ADAPTERS_DIR:
+            _remove_fd_links(fd)
+            if os.access(ADAPTER_CATALOG, os.F_OK, dir_fd=dir_fd):
+                return
         for name in filter(SUBDIR_PATTERNS[subdir].fullmatch, os.listdir(fd)):
             with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                 os.unlink(name, dir_fd=fd)

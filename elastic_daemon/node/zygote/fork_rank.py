@@ -70,6 +70,7 @@ def _make_rank_config(model: ConfiguredModel, request: ForkRank, **shard_fields:
         gpu,
         model.checkpoint,
         adapters=deployment.adapters,
+        adapters_dir=request.adapters_dir,
         shards=request.tp_size or deployment.tp_size,
         incarnation=request.incarnation,
         integrity_checks=model.integrity_checks,

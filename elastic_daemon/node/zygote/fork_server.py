@@ -14,7 +14,7 @@ from elastic_daemon.errors import ElasticError, StartError
 from elastic_daemon.node.processes.exit_status import Reaper
 from elastic_daemon.node.processes.fork import fork
 from elastic_daemon.node.runtime.rank_files import remove_rank_files
-from elastic_daemon.wire.zygote_messages import ChildInfo, Forked, ForkRank, ForkRequest, Reaped
+from elastic_daemon.wire.zygote_messages import ChildInfo, ForkAdapterReader, Forked, ForkRank, ForkRequest, Reaped
 from watchdog.system.terminal import print_error
 
 log = structlog.get_logger(__name__)
@@ -95,6 +95,13 @@ class ForkServer:
             else ChildInfo(pid)
             for pid, (request, workers) in self._groups.items()
         )
+
+    def kill_adapter_readers(self) -> None:
+        """They work for a supervisor that is gone."""
+        readers = [pid for pid, (request, _) in self._groups.items() if isinstance(request, ForkAdapterReader)]
+        self._reaper.kill_and_reap(readers)
+        for pid in readers:
+            del self._groups[pid]
 
     def reap(self, pid: int) -> Reaped:
         for sock in [sock for sock, (leader, _) in self._request_sockets.items() if leader == pid]:

@@ -139,7 +139,7 @@ def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
     deployment, config = model.deployment, model.deployment.config
     if refusal := pool_config.find_pool_refusal(config):
         return {"kv_pool_refusal": refusal}
-    model.kv_pool_digest = pool_config.compute_model_digest(config, model.digest, deployment.adapters)
+    model.kv_pool_digest = pool_config.compute_model_digest(config, model.digest)
     return {
         "kv_bytes_per_token": pool_config.estimate_kv_bytes_per_token(config),
         "kv_cache_bytes": (config.cache_config.kv_cache_memory_bytes or 0) * deployment.tp_size,
@@ -150,6 +150,7 @@ def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
 def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo:
     from elastic_daemon.vllm_compat.config.rank import get_required_config
     from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
+    from elastic_daemon.vllm_compat.lora import list_initial_adapters
     from elastic_daemon.vllm_compat.versions import get_vllm_version
 
     deployment = model.deployment
@@ -172,6 +173,7 @@ def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo
         **kv_pool_info,
         config_digest=model.compute_config_digest(),
         vllm_version=get_vllm_version(),
+        adapters=list_initial_adapters(deployment.args, deployment.adapters),
     )
 
 

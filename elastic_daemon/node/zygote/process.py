@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 from collections.abc import Iterator
+from functools import partial
 from typing import assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, explain_import_errors
@@ -23,6 +24,7 @@ from elastic_daemon.node.zygote.fork_rank import fork_rank
 from elastic_daemon.node.zygote.fork_server import ForkServer
 from elastic_daemon.node.zygote.imports import import_engine
 from elastic_daemon.node.zygote.model import ConfiguredModel, configure_model
+from elastic_daemon.node.zygote.read_adapter import read_adapter
 from elastic_daemon.settings.environment import original_umask
 from elastic_daemon.settings.model_location import hf_token_env, with_access_hint
 from elastic_daemon.telemetry.log_escaping import escape_log_records
@@ -33,6 +35,7 @@ from elastic_daemon.wire.zygote_messages import (
     CheckAccess,
     ChildList,
     Configure,
+    ForkAdapterReader,
     ForkFrontend,
     ForkRank,
     ForkRequest,
@@ -109,9 +112,12 @@ class Zygote:
                 return fork_rank(self._server, self._require_model(), request)
             case ForkFrontend():
                 return fork_frontend(self._server, self._require_model(), request)
+            case ForkAdapterReader():
+                return self._server.fork_group(request, partial(read_adapter, self._require_model(), request))
             case Reap(pid):
                 return self._server.reap(pid)
             case ListChildren(token):
+                self._server.kill_adapter_readers()
                 return ChildList(token, self._model_info, self._server.children())
             case GetModelDigest():
                 return ModelDigest(self._require_model().digest)

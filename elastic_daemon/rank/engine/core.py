@@ -63,6 +63,7 @@ from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
 from elastic_daemon.rank.integrity.monitor import NullIntegrityMonitor, start_monitor
 from elastic_daemon.rank.integrity.pacing import Due
 from elastic_daemon.rank.loaded_checkpoint import get_loaded_files
+from elastic_daemon.rank.lora.versions import AdapterVersions
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverExecutor, TPDriverWorker
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.telemetry.logs import bind_process_fields
@@ -161,6 +162,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._quiesced_cleanly = False  # all shards finished all steps, so the fence needs no rollback
         self.epoch = 0
         self.plan = get_rank_plan(config)
+        self._adapters = AdapterVersions(self.plan)
         self._identity: p.Identity = (self.plan.rank, incarnation)
         # Replaces DPEngineCoreProc.__init__, which identifies an engine by its rank. We use the incarnation, so that a
         # dead process's message is never attributed to its replacement.
@@ -237,6 +239,8 @@ class ElasticEngineCore(DPEngineCoreProc):
 
     def preprocess_add_request(self, request: EngineCoreRequest) -> tuple[Request, int]:
         tokens = VLLM.from_wire_request(request).prompt_token_ids  # may be an array
+        if request.lora_request is not None:
+            request.lora_request = self._adapters.admit(request.lora_request)
         unhashed = 0 if tokens is None or has_known_hashes(request.sampling_params) else len(tokens)
         if unhashed:
             self._intake.admit(unhashed)
@@ -609,7 +613,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         """Run one of `_CALL_HANDLERS` in the main thread and reply with its result or error. Peers may have to wait."""
         try:
             with self._steps.allow_extra_time(CALL_ALLOWANCE_S):
-                result, error = _CALL_HANDLERS[call.name](self, call.chunk), None
+                result, error = _CALL_HANDLERS[call.name](self, call.argument), None
         except Exception as caught:
             log.exception("call_failed", name=call.name)
             result, error = None, f"{type(caught).__name__}: {caught}"
@@ -640,9 +644,10 @@ class ElasticEngineCore(DPEngineCoreProc):
                     assert_never(instruction)
 
 
-_CALL_HANDLERS: dict[str, Callable[[ElasticEngineCore, int], Any]] = {
+_CALL_HANDLERS: dict[str, Callable[[ElasticEngineCore, Any], Any]] = {
     "wrong_slots": ElasticEngineCore.find_wrong_slots,
-    "expert_map": lambda core, _chunk: core.worker.get_expert_map().tolist(),
+    "expert_map": lambda core, _: core.worker.get_expert_map().tolist(),
+    "check_adapter": lambda core, digest: core.worker.model_runner.lora_manager.find_refusal(digest),
 }
 
 

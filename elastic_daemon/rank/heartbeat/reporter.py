@@ -21,6 +21,7 @@ from vllm.v1.request import Request
 from elastic_daemon.controller.policy import CHECKPOINT_OUTAGE_TIMEOUT_S, MAX_BUSY_EXTENSION_S
 from elastic_daemon.rank.heartbeat.step_budget import GC_PER_TOKEN_S, StepCostModel
 from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
+from elastic_daemon.rank.lora.versions import RankLoRARequest
 from watchdog.heartbeat.layout import Collective, Granularity, PageNotCreated, Phase
 from watchdog.heartbeat.writer import HeartbeatWriter
 
@@ -176,7 +177,7 @@ class StepTracker:
         self._per_layer_s = self._fixed_s = self._transfer_s = self._extra_s = self._gc_s = 0.0
         self._requests: Mapping[str, Request] = {}
         self.held_tokens, self._scheduling_s = TokenCountEstimator(self._requests), 0.0
-        self._loaded_adapters: set[str] = set()  # only those of the last step are known to be loaded
+        self._loaded_adapters: set[RankLoRARequest] = set()  # only those of the last step are known to be loaded
         self.has_remote_kv_loads: Callable[[], bool] = bool
         self.count_kv_load_bytes: Callable[[], int] = int
         self.count_prompt_logprob_tokens: Callable[[SchedulerOutput], int] = lambda scheduled: 0
@@ -241,9 +242,9 @@ class StepTracker:
     def _estimate_lora_load_s(self, scheduled: SchedulerOutput) -> float:
         """Estimate the time to load a step's adapters. If one is new, all count, because it may evict the others."""
         loras = (self._requests[req_id].lora_request for req_id in scheduled.num_scheduled_tokens)
-        adapters = {lora.lora_name for lora in loras if lora is not None}
+        adapters = {lora for lora in loras if lora is not None}
         previous, self._loaded_adapters = self._loaded_adapters, adapters
-        return 0.0 if adapters <= previous else sum(self._cost.lora_load_s[name] for name in adapters)
+        return 0.0 if adapters <= previous else self._cost.lora_weight_s * sum(one.num_weights for one in adapters)
 
     def reset(self) -> None:
         """Forget the steps of an ended epoch, once the device has finished them."""
@@ -290,7 +291,7 @@ class StepTracker:
         elif (decode_s := self._cost.estimate_decode_layer_s(scheduled)) * self._cost.num_layers >= MIN_ALLOWANCE_S:
             layer_s = decode_s
         fixed_s += rows * self._cost.logit_row_s
-        if self._cost.lora_load_s:
+        if self._cost.lora_weight_s:
             fixed_s += self._estimate_lora_load_s(scheduled)
         self._in_flight.append(work := _StepAllowance(layer_s, fixed_s if fixed_s >= MIN_ALLOWANCE_S else 0.0))
         if any(work):

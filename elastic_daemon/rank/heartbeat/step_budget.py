@@ -8,14 +8,12 @@ first step after a loss, in which all requests are new to the worker.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass
 
 from vllm import envs
 from vllm.config import ModelConfig, ParallelConfig, VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
-
-from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 MAX_LAYERS_BETWEEN_COLLECTIVES = 4  # some models begin with three dense layers
 MIN_DEVICE_FLOPS = {"cpu": 5e9, "cuda": 1e14}  # a contended core; a tenth of an H100 in bfloat16
@@ -61,7 +59,7 @@ class StepCostModel:
     token_s: float = 0.0  # per layer
     attention_pair_s: float = 0.0  # per layer, for each pair of a token and a context token
     logit_row_s: float = 0.0
-    lora_load_s: Mapping[str, float] = field(default_factory=dict)  # by adapter name
+    lora_weight_s: float = 0.0
     layers_between_collectives: float = MAX_LAYERS_BETWEEN_COLLECTIVES
 
     @classmethod
@@ -70,8 +68,7 @@ class StepCostModel:
         flops = MIN_DEVICE_FLOPS[device]
         token_s, pair_s = (count / flops for count in _layer_flops(model, config.parallel_config))
         row_s = model.get_vocab_size() * (2 * model.get_hidden_size() / flops + PER_LOGIT_S[device])
-        adapters = get_rank_plan(config).adapters if config.lora_config else ()
-        lora_s = {lora.name: PER_LORA_WEIGHT_S * sum(t.numel() for t in lora.tensors.values()) for lora in adapters}
+        lora_s = PER_LORA_WEIGHT_S if config.lora_config else 0.0
         draft_layers = _count_draft_layers(config)
         layers = model.get_total_num_hidden_layers() + draft_layers
         return cls(layers, token_s, pair_s, row_s, lora_s, MAX_LAYERS_BETWEEN_COLLECTIVES + draft_layers)

@@ -4,6 +4,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import structlog
 import torch
@@ -29,6 +30,7 @@ from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.model_executor.layers.linear import MergedColumnParallelLinear, QKVParallelLinear
 from vllm.model_executor.models import supports_lora
 from vllm.model_executor.utils import get_packed_modules_mapping
+from vllm.utils.gpu_sync_debug import gpu_sync_allowed
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.distributed.tp_groups import TPShard
@@ -39,6 +41,7 @@ from elastic_daemon.rank.lora.token_mapping import (
     prompt_logprobs_with_lora,
     shard_lora_mapping,
 )
+from elastic_daemon.rank.lora.versions import AdapterVersions
 from elastic_daemon.rank.lora.weight_mapping import (
     check_weights_unmodified,
     expand_shared_shards,
@@ -54,6 +57,9 @@ from elastic_daemon.vllm_compat.transient_errors import is_transient
 
 log = structlog.get_logger(__name__)
 
+_TARGETS: WeakKeyDictionary[torch.nn.Module, LoRATargets] = WeakKeyDictionary()
+"""By model. Loading changes the layers, so they are classified before."""
+
 
 def validate_adapters(config: VllmConfig, model: torch.nn.Module) -> None:
     """Raise ConfigError if this model cannot serve the configured adapters. Runs before weights are loaded."""
@@ -61,33 +67,49 @@ def validate_adapters(config: VllmConfig, model: torch.nn.Module) -> None:
         return
     if not supports_lora(model):
         raise ConfigError(f"--enable-lora: vLLM does not support LoRA for {type(model).__name__}")
-    layers = _find_lora_targets(config, model)
+    layers = _TARGETS[model] = _find_lora_targets(config, model)
     targets = config.lora_config.target_modules
     if targets is not None and any(is_in_target_modules(name, targets) for name in layers.experts):
         raise ConfigError(f"--lora-target-modules {' '.join(targets)}: LoRA on experts is not supported")
-    text_only = not config.model_config.supports_multimodal_inputs
     for adapter in get_rank_plan(config).adapters:
         with _wrap_adapter_errors(adapter):
-            if reason := find_incompatibility(_get_adapter_shapes(adapter, model), layers, text_only=text_only):
-                raise ConfigError(reason)
+            _require_compatible(config, model, adapter)
+
+
+def _require_compatible(config: VllmConfig, model: torch.nn.Module, adapter: LoRAAdapter) -> None:
+    layers, text_only = _TARGETS[model], not config.model_config.supports_multimodal_inputs
+    if reason := find_incompatibility(_get_adapter_shapes(adapter, model), layers, text_only=text_only):
+        raise ConfigError(reason)
+    max_rank = config.lora_config.max_lora_rank
+    for name, (a, b) in _pair_weights(adapter, model).items():
+        if name in layers.dense and not (a.dim() == b.dim() == 2 and 0 < len(a) == b.shape[1] <= max_rank):
+            shapes = f"lora_A and lora_B of {name} have the shapes {list(a.shape)} and {list(b.shape)}"
+            raise ConfigError(f"{shapes}, but need a common rank of at most {max_rank} (--max-lora-rank)")
 
 
 def validate_base_weights(
     config: VllmConfig, model: torch.nn.Module, weights: Iterable[tuple[str, torch.Tensor]]
 ) -> Iterable[tuple[str, torch.Tensor]]:
-    """Wrap `weights` to raise ConfigError if the model transforms a weight that an adapter targets."""
+    """Wrap `weights` to note those that the model transforms, and to raise ConfigError if an adapter targets one."""
     if config.lora_config is None:
         return weights
     adapters = {layer: a.name for a in get_rank_plan(config).adapters for layer in _get_adapter_shapes(a, model)}
     mapper, packed = _get_weights_mapper(model), get_packed_modules_mapping(model)
     targets = config.lora_config.target_modules
 
-    def find_adapter(name: str) -> tuple[str, str] | None:
+    is_open = get_rank_plan(config).adapters_dir is not None
+
+    def find_layer(name: str) -> str | None:
         layer = "".join([name] if mapper is None else mapper.apply_list([name])).removesuffix(".weight")
-        return (adapters[layer], layer) if layer in adapters else None
+        return layer if is_open or layer in adapters else None
+
+    def refuse(layer: str, reason: str) -> None:
+        if layer in adapters:
+            raise ConfigError(f"--lora-modules {adapters[layer]}: {reason}")
+        _TARGETS[model].refused[layer] = reason
 
     layers = [layer for name, layer in model.named_modules() if is_in_target_modules(name, targets, packed)]
-    return check_weights_unmodified(model, layers, weights, find_adapter)
+    return check_weights_unmodified(model, layers, weights, find_layer, refuse)
 
 
 @contextlib.contextmanager
@@ -171,15 +193,21 @@ def _unpack_layer_shapes(module: Any, name: str, parts: list[str]) -> Mapping[st
 
 def _get_adapter_shapes(adapter: LoRAAdapter, model: torch.nn.Module) -> dict[str, LayerShape]:
     """Return the shape of each layer that the adapter targets, by its name in vLLM's model."""
+    return {layer: LayerShape(a.shape[1], b.shape[0]) for layer, (a, b) in _pair_weights(adapter, model).items()}
+
+
+def _pair_weights(adapter: LoRAAdapter, model: torch.nn.Module) -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
     mapper, skipped = _get_weights_mapper(model), _get_skip_prefixes(model)
     pairs: dict[str, dict[bool, torch.Tensor]] = defaultdict(dict)
     for name, tensor in adapter.tensors.items():
         if not is_base_embedding_weights(name) and not LoRAModel._should_skip_module(name, skipped):
             layer, is_lora_a = parse_fine_tuned_lora_name(name, mapper)
+            if tensor.dim() < 2:
+                raise ConfigError(f"{name} is not a matrix")
             pairs[layer][is_lora_a] = tensor
     if incomplete := [layer for layer, pair in pairs.items() if len(pair) < 2]:
         raise ConfigError(f"the adapter has only one of lora_A and lora_B for {incomplete[0]}")
-    return {layer: LayerShape(pair[True].shape[1], pair[False].shape[0]) for layer, pair in pairs.items()}
+    return {layer: (pair[True], pair[False]) for layer, pair in pairs.items()}
 
 
 def _targets_embeddings(adapter: LoRAAdapter, model: torch.nn.Module) -> bool:
@@ -242,6 +270,21 @@ class DenseLoRAModelManager(LRUCacheLoRAModelManager):
             self.on_activated(self.lora_index_to_id.index(lora_id), self.get_adapter(lora_id))
         return activated
 
+    def try_adapter(self, adapter: LoRAModel) -> None:
+        """Write an adapter to a slot, and restore that slot's, on which steps in flight may depend."""
+        self._create_merged_loras_inplace(adapter)
+        slot = self.lora_index_to_id.index(None) if None in self.lora_index_to_id else 0
+        try:
+            for name, module in self.modules.items():
+                if weights := self._get_lora_layer_weights(adapter, name):
+                    module.set_lora(slot, weights.lora_a, weights.lora_b)
+        finally:
+            if (lora_id := self.lora_index_to_id[slot]) is not None:
+                self.deactivate_adapter(lora_id)
+                self.activate_adapter(lora_id)
+            elif self.on_activated is not None:
+                self.on_activated(slot, adapter)
+
     def remap_adapter(self, adapter: LoRAModel) -> None:
         """Convert an adapter from the checkpoint's layout to vLLM's. Raises ConfigError if a part would be ignored."""
         for name, lora in adapter.loras.items():
@@ -292,17 +335,19 @@ class DenseLoRAModelManager(LRUCacheLoRAModelManager):
 
 
 class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
-    """Serves the adapters that were loaded into memory before the rank was forked."""
+    """Loads adapters by their digests, from the memory of this node."""
 
     _manager_cls = DenseLoRAModelManager
 
     def __init__(self, vllm_config: VllmConfig, device: torch.device, embedding_modules: dict[str, str]) -> None:
         super().__init__(vllm_config, device, embedding_modules)
-        self._preloaded_adapters = {adapter.name: adapter for adapter in get_rank_plan(vllm_config).adapters}
+        self._config, self._preloaded_adapters = vllm_config, get_rank_plan(vllm_config).adapters
+        self._versions = AdapterVersions(get_rank_plan(vllm_config))
+        self._bypassed: set[torch.nn.Module] = set()
 
     def create_lora_manager(self, model: torch.nn.Module, vllm_config: VllmConfig) -> torch.nn.Module:
         """Add LoRA to the model's dense layers. Raises ConfigError."""
-        if any(_targets_embeddings(adapter, model) for adapter in self._preloaded_adapters.values()):
+        if any(_targets_embeddings(adapter, model) for adapter in self._preloaded_adapters):
             VLLM.enable_lora_embeddings(self.lora_config)
         try:
             adaptable: torch.nn.Module = super().create_lora_manager(model, vllm_config)
@@ -324,18 +369,41 @@ class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
         """Run a dummy step before graph capture. Raises ConfigError if the model bypasses a part of an adapter."""
         with track_bypassed_layers() as bypassed:
             runner._dummy_run(num_tokens, skip_eplb=True, num_active_loras=0)  # dummy adapters would touch all layers
-        for adapter in self._preloaded_adapters.values() if bypassed else ():
-            targets = self._adapter_manager.iter_target_layers(adapter)
-            if names := [name for name, layer in targets if layer in bypassed]:
-                raise ConfigError(
-                    f"--lora-modules {adapter.name}: vLLM uses the base weight of {min(names)} directly, bypassing the "
-                    "adapter; merge the adapter into the model"
-                )
+        self._bypassed |= bypassed
+        for adapter in self._preloaded_adapters if bypassed else ():
+            with _wrap_adapter_errors(adapter):
+                self._require_applied(adapter)
+
+    def _require_applied(self, adapter: LoRAAdapter) -> None:
+        targets = self._adapter_manager.iter_target_layers(adapter)
+        if names := [name for name, layer in targets if layer in self._bypassed]:
+            reason = f"vLLM uses the base weight of {min(names)} directly, bypassing the adapter"
+            raise ConfigError(f"{reason}; merge the adapter into the model")
+
+    def find_refusal(self, digest: str) -> str | None:
+        """Return why an adapter cannot be served, or None. Call this between steps, which it does not affect."""
+        adapter, model = self._versions.open(digest), self._adapter_manager.model
+        try:
+            _require_compatible(self._config, model, adapter)
+            if _targets_embeddings(adapter, model) and not VLLM.has_lora_embeddings(self.lora_config):
+                return "it targets the embedding or the LM head, which needs --enable-lora-embedding-modules"
+            self._require_applied(adapter)
+            with gpu_sync_allowed():
+                self._adapter_manager.try_adapter(self._convert(adapter, 1))
+        except Exception as error:  # vLLM has no one type of error for a malformed adapter
+            if is_transient(error):
+                raise
+            return str(error) or type(error).__name__
+        self._warn_if_partial(adapter)
+        return None
 
     def _load_adapter(self, lora_request: LoRARequest) -> LoRAModel:
-        adapter, model = self._preloaded_adapters[lora_request.lora_name], self._adapter_manager.model
+        return self._convert(self._versions.open(lora_request.lora_path), lora_request.lora_int_id)
+
+    def _convert(self, adapter: LoRAAdapter, lora_id: int) -> LoRAModel:
+        model = self._adapter_manager.model
         loaded = LoRAModel.from_lora_tensors(
-            lora_request.lora_int_id,
+            lora_id,
             {name: tensor.clone() for name, tensor in adapter.tensors.items()},  # vLLM scales them in place
             adapter.config,
             device="cpu",
@@ -349,12 +417,15 @@ class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
 
     def _load_all_once(self) -> None:
         """Load each adapter now, because a failure during a step would kill the rank. Raises ConfigError."""
-        manager: DenseLoRAModelManager = self._adapter_manager
-        for lora_id, adapter in enumerate(self._preloaded_adapters.values(), start=1):
+        for lora_id, adapter in enumerate(self._preloaded_adapters, start=1):
             with _wrap_adapter_errors(adapter):
-                self.add_adapter(LoRARequest(adapter.name, lora_id, "memory"))
-            ignored = manager.find_ignored_layers(_get_adapter_shapes(adapter, manager.model))
-            if ignored and get_tp_group().rank_in_group == 0:
-                reason = f"--lora-target-modules excludes the adapter's weights for {format_layer_names(ignored)}"
-                log.warning("adapter_served_in_part", adapter=adapter.name, reason=reason)
+                self.add_adapter(LoRARequest(adapter.name, lora_id, adapter.digest))
+            self._warn_if_partial(adapter)
         self.remove_all_adapters()
+
+    def _warn_if_partial(self, adapter: LoRAAdapter) -> None:
+        manager: DenseLoRAModelManager = self._adapter_manager
+        ignored = manager.find_ignored_layers(_get_adapter_shapes(adapter, manager.model))
+        if ignored and get_tp_group().rank_in_group == 0:
+            reason = f"--lora-target-modules excludes the adapter's weights for {format_layer_names(ignored)}"
+            log.warning("adapter_served_in_part", adapter=adapter.name, reason=reason)

@@ -5,7 +5,7 @@ separately, in the expert order of a fixed group. So MoE layers are never adapte
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 MAX_NAMES_IN_MESSAGE = 2
 
@@ -27,6 +27,7 @@ class LoRATargets:
     experts: Collection[str]
     custom_sharded: Collection[str] = ()  # with a tensor-parallel sharding that vLLM does not apply to adapters
     encoder_prefixes: tuple[str, ...] = ()  # of multimodal encoders, which vLLM does not adapt
+    refused: dict[str, str] = field(default_factory=dict)  # with the reasons, as loading and the warm-up find them
 
 
 def find_incompatibility(
@@ -54,6 +55,8 @@ def find_incompatibility(
     if unknown:
         return f"the adapter targets layers that the model lacks or vLLM cannot adapt: {format_layer_names(unknown)}"
     for name, shape in adapter_layers.items():
+        if name in layers.refused:
+            return layers.refused[name]
         if (expected := layers.dense[name]) is not None and expected != shape:
             return f"the adapter is for another model: {name} has {shape} in the adapter, but {expected} in the model"
     return None if adapter_layers else "the adapter targets no layer"

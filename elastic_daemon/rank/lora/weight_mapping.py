@@ -15,7 +15,6 @@ from vllm.model_executor.layers.linear import LinearBase
 from vllm.model_executor.layers.vocab_parallel_embedding import VocabParallelEmbedding
 
 from elastic_daemon import patches
-from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.expert_copies.files import as_bytes
 
 QKV_SHARD_INDEX = {"q": 0, "k": 1, "v": 2}  # other packed layers use integer shard ids
@@ -69,12 +68,13 @@ def check_weights_unmodified(
     model: torch.nn.Module,
     layers: Iterable[torch.nn.Module],
     weights: Iterable[tuple[str, torch.Tensor]],
-    find_adapter: Callable[[str], tuple[str, str] | None],
+    find_layer: Callable[[str], str | None],
+    refuse: Callable[[str, str], None],
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield `weights`, and raise ConfigError if one that an adapter targets reaches `layers` with other values.
+    """Yield `weights`, and call `refuse(layer name, reason)` for each that reaches `layers` with other values.
 
-    `find_adapter` maps a tensor name to (adapter name, layer name), or None. Tensors that arrive with another shape or
-    dtype were split or converted, and are not checked.
+    `find_layer` maps a tensor name to its layer's, or to None if no adapter can target it. Tensors that arrive with
+    another shape or dtype were split or converted, and are not checked.
     """
     permute = make_row_permuter(model)
     loads: list[tuple[torch.Tensor, torch.Tensor]] = []  # (a loader's input, the stored result)
@@ -100,14 +100,11 @@ def check_weights_unmodified(
             yield name, tensor  # the model loads each tensor before it requests the next
             results = [result for given, result in loads if (given.shape, given.dtype) == (tensor.shape, tensor.dtype)]
             loads.clear()
-            if results and (target := find_adapter(name)):
-                adapter, layer_name = target
+            if results and (layer_name := find_layer(name)):
                 expected = permute(layer_name, tensor)
                 if not any(r is expected or torch.equal(as_bytes(r), as_bytes(expected.to(r))) for r in results):
-                    raise ConfigError(
-                        f"--lora-modules {adapter}: vLLM transforms {name} while loading it, but would not transform "
-                        "the adapter; merge the adapter into the model"
-                    )
+                    reason = f"vLLM transforms {name} while loading it, but would not transform the adapter"
+                    refuse(layer_name, f"{reason}; merge the adapter into the model")
 
 
 @contextlib.contextmanager

@@ -36,6 +36,8 @@ import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
    - Features work with these layers: `patches/moe.py`, `rank/lora/`, `rank/worker/`, `rank/tensor_parallel/`.
    - The KV cache is large enough: `rank/process.py`.
    - A step runs, and an expert survives a move and a reload: `rank/experts/verify.py`, `rank/experts/slots.py`.
+
+A LoRA adapter that is loaded later passes its checks of stages 3 and 6, through `head/supervisor/adapters/`.
 """
 
 import logging

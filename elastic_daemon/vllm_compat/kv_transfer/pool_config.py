@@ -2,7 +2,6 @@
 
 import hashlib
 import os
-from collections.abc import Sequence
 from typing import Final
 
 import torch
@@ -16,7 +15,6 @@ from elastic_daemon.vllm_compat.kv_transfer.connectors import uses_remote_kv
 from elastic_daemon.vllm_compat.kv_transfer.offloading import CPU_BYTES_KEY, CPU_SPEC_CONFIG
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
 from elastic_daemon.vllm_compat.kv_transfer.pool_spec import OPTIONS_KEY, PoolOptions, PoolSpec
-from elastic_daemon.vllm_compat.lora import LoRAAdapter
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.vllm_compat.versions import get_vllm_version
 
@@ -70,7 +68,7 @@ def estimate_kv_bytes_per_token(config: VllmConfig) -> int:
     return int(model.get_total_num_hidden_layers() * values * value_bytes * parallel.tensor_parallel_size)
 
 
-def compute_model_digest(config: VllmConfig, checkpoint_digest: str, adapters: Sequence[LoRAAdapter]) -> str:
+def compute_model_digest(config: VllmConfig, checkpoint_digest: str) -> str:
     """Return a digest of what determines the bytes of a block and is not in its hash. It names no local path."""
     model, speculative = config.model_config, config.speculative_config
     identity = (
@@ -83,7 +81,6 @@ def compute_model_digest(config: VllmConfig, checkpoint_digest: str, adapters: S
         config.cache_config.cache_dtype,
         config.attention_config.backend,
         speculative and speculative.method,
-        [(adapter.name, adapter.digest) for adapter in adapters],
     )
     return hashlib.sha256(repr(identity).encode()).hexdigest()
 

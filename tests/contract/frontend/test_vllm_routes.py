@@ -39,8 +39,6 @@ NOT_SERVED = {
     "a recovery would restore the old weights": """
         /init_weight_transfer_engine /shutdown_weight_transfer_engine /start_weight_update /start_draft_weight_update
         /update_weights /finish_weight_update /update_weight_version /weight_checker /weight_info /get_world_size""",
-    "every rank loads all adapters at startup, so that any rank can replay a request": """
-        /v1/load_lora_adapter /v1/unload_lora_adapter""",
     "the daemon replaces vLLM's fault tolerance": """
         /fault_tolerance/apply /fault_tolerance/status /v1/fault_tolerance/apply /v1/fault_tolerance/status""",
     "development routes would let any client disturb the others": """

@@ -3,7 +3,6 @@
 import itertools
 import os
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -341,12 +340,12 @@ def test_refusals(flags, reason, monkeypatch):
     assert reason in refusal and bool(reason) == bool(refusal)
 
 
-def test_the_digest_covers_the_weights_the_data_types_and_the_content_of_adapters():
-    def digest(config, weights="a", adapter="a"):
-        return pool_config.compute_model_digest(config, weights, [SimpleNamespace(name="adapter", digest=adapter)])
+def test_the_digest_covers_the_weights_and_the_data_types():
+    def digest(config, weights="a"):
+        return pool_config.compute_model_digest(config, weights)
 
     config, fp8 = config_with("--dtype", "float32"), config_with("--dtype", "float32")
     assert digest(config) == digest(fp8)
     fp8.cache_config = replace(fp8.cache_config, cache_dtype="fp8")
-    others = digest(config, weights="b"), digest(config, adapter="b"), digest(fp8)
-    assert len({digest(config), digest(config_with("--dtype", "bfloat16")), *others}) == 5
+    others = digest(config, weights="b"), digest(fp8)
+    assert len({digest(config), digest(config_with("--dtype", "bfloat16")), *others}) == 4

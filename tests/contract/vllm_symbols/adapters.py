@@ -105,8 +105,23 @@ ADAPTERS = (
     ),
     ReliedOn(
         f"{_LORA}.model_manager.LRUCacheLoRAModelManager.activate_adapter",
-        "extended: the only writer of LoRA slots, so it updates their checksums",
+        "extended: writes the LoRA slots, so it updates their checksums",
         ("self", "lora_id"),
+    ),
+    ReliedOn(
+        f"{_LORA}.model_manager.LoRAModelManager._create_merged_loras_inplace",
+        "packs an adapter that is tried, without evicting another",
+        ("self", "lora_model"),
+    ),
+    ReliedOn(
+        f"{_LORA}.model_manager.LoRAModelManager._get_lora_layer_weights",
+        "finds a layer's part of an adapter that is tried",
+        ("self", "lora_model", "module_name"),
+    ),
+    ReliedOn(
+        "vllm.entrypoints.openai.models.serving.OpenAIServingModels",
+        "its adapters are replaced by the catalog's",
+        attributes=("lora_requests",),
     ),
     ReliedOn(f"{_LORA}.model_manager.LoRAModelManager.get_adapter", "finds an adapter by id", ("self", "adapter_id")),
     ReliedOn(

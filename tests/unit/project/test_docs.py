@@ -60,6 +60,7 @@ DIRS_WITH_DOC_LINKS = ("elastic_daemon", "watchdog", "bench", "deploy", "systemd
 
 VLLM_FLAGS_IN_PROSE = {
     "--disable-uvicorn-access-log", "--hf-config-path", "--model-loader-extra-config",
+    "--enable-lora-embedding-modules",
     "--attention-backend", "--attention-config", "--aux-output-config", "--code-revision", "--compilation-config",
     "--cpu-offload-gb", "--cudagraph-metrics", "--data-parallel-address", "--data-parallel-rpc-port",
     "--data-parallel-size-local", "--data-parallel-start-rank", "--disable-hybrid-kv-cache-manager",

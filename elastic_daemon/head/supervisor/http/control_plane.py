@@ -26,6 +26,7 @@ class SupervisorControlPlane:
         self.url = url
         self.events, self.metrics, self.recoveries = links.events, links.metrics, links.frontend.recoveries
         self.max_ranks = links.get_settings().effective_max_ranks
+        self.adapters = links.adapters if links.get_settings().runtime_lora else None
         self.operations = OperationTracker(links.loop.dispatch)
 
     @property

@@ -11,6 +11,7 @@ from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.nodes.roster import Roster
 from elastic_daemon.controller.shutdown import EXIT_FRONTEND_FAILED
 from elastic_daemon.head.master.process import SupervisorResources
+from elastic_daemon.head.supervisor.adapters.changes import AdapterChanges
 from elastic_daemon.head.supervisor.control_loop import ControlLoop
 from elastic_daemon.head.supervisor.leadership import Head
 from elastic_daemon.head.supervisor.links.agents import AgentLinks
@@ -50,6 +51,7 @@ class Links:
     ranks: RankLinks
     verdicts: VerdictIntake
     transfers: KvTransferCoordinator
+    adapters: AdapterChanges
     head_node: Node
     frontend_process: FrontendProcess
     agents: AgentLinks
@@ -102,7 +104,10 @@ def build_links(
     ranks = RankLinks(frontend, nodes, roster.barrier, metrics, loop.dispatch, settings.log_level)
     verdicts = VerdictIntake(events, metrics, loop.health_snapshot, loop.dispatch, frontend.report_gpu_fault)
     transfers = KvTransferCoordinator(nodes.send, events, loop.dispatch)
-    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, transfers, systemd.report_progress, events)
+    frontend.adapters = None if predecessor is None else predecessor.adapters
+    adapters = AdapterChanges(get_settings, runtime, events, roster, nodes, frontend, ranks, lambda: node)
+    progress, on_file = systemd.report_progress, adapters.copies.on_reply
+    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, transfers, progress, events, on_file)
 
     owner = HeadNodeOwner(loop, reports, master, settings.runtime_dir)
     saved_node = None if predecessor is None else predecessor.node
@@ -137,6 +142,7 @@ def build_links(
         ranks=ranks,
         verdicts=verdicts,
         transfers=transfers,
+        adapters=adapters,
         head_node=node,
         frontend_process=frontend_process,
         agents=agents,

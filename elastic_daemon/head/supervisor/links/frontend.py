@@ -5,6 +5,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, assert_never
 
 import structlog
@@ -12,6 +13,7 @@ import structlog
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.adapters import AdapterCatalog
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.head.supervisor.links import affected_responses
 from elastic_daemon.node.processes.event_loop_liveness import HangDetector
@@ -61,6 +63,8 @@ class FrontendLink:
         get_model: Callable[[], ModelInfo | None] = lambda: None,
     ) -> None:
         self.settings = settings
+        self.adapters: AdapterCatalog | None = None
+        self._adapters_in_use: frozenset[str] | None = None
         self.published: p.MembershipSnapshot | None = None
         self.recoveries = recoveries
         self.in_flight = 0
@@ -95,6 +99,14 @@ class FrontendLink:
         self.settings = settings
         self._send_settings()
 
+    def apply_adapters(self, catalog: AdapterCatalog) -> None:
+        self.adapters = catalog
+        self._send_settings()
+
+    def get_adapters_in_use(self) -> frozenset[str] | None:
+        """Return their digests, or None if requests may be waiting in the supervisor or in a gateway."""
+        return self._adapters_in_use if self.published is not None and self.published.serving else None
+
     @property
     def weights_id(self) -> str:
         """Identifies the served weights. It is empty until the first group has formed."""
@@ -124,7 +136,7 @@ class FrontendLink:
 
     def on_exit(self) -> None:
         """Count the requests that the front end last reported in flight as lost, unless a gateway has them."""
-        self._peer = None
+        self._peer = self._adapters_in_use = None
         self._affected.give_up()
         self.record_lost(self.direct, "the front end exited")
         self.in_flight, self.direct, self.in_flight_by_rank, self.resuming = 0, 0, {}, 0
@@ -202,6 +214,7 @@ class FrontendLink:
     def _record_stats(self, stats: FrontendStats) -> None:
         self.in_flight, self.in_flight_by_rank = stats.in_flight, stats.in_flight_by_rank
         self.resuming, self.direct = stats.resuming, stats.in_flight - stats.relayed
+        self._adapters_in_use = stats.adapters
         if self._refused_total is not None:  # the first report may include refusals that a previous supervisor counted
             self._metrics.refused.inc(stats.refused - self._refused_total)
         self._refused_total = stats.refused
@@ -227,7 +240,7 @@ class FrontendLink:
 
     def _send_settings(self) -> None:
         if self._peer is not None:
-            self._peer.send(self.settings)
+            self._peer.send(replace(self.settings, adapters=self.adapters))
             self._unacked_settings += 1
 
     def _send_membership(self) -> None:

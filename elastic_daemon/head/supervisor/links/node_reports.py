@@ -26,6 +26,7 @@ class NodeReports:
     transfers: KvTransferCoordinator
     report_progress: Callable[[str], None]
     events: EventLog
+    on_adapter_file: Callable[[m.AdapterFileReply], None]
 
     def handle(self, node: str, report: m.NodeReport) -> None:
         """Raise ReportRejected for a verdict that does not apply."""
@@ -59,6 +60,8 @@ class NodeReports:
                 self.dispatch(replace(report, node=node))
             case m.KvPortOpened() | m.KvTransferEnded():
                 self.transfers.on_report(report)
+            case m.AdapterFileReply():
+                self.on_adapter_file(report)
             case DownloadProgress():
                 self.report_progress(str(report) if node == HEAD_NODE else f"node {node} is {report}")
             case _:

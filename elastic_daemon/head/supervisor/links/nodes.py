@@ -32,6 +32,9 @@ class NodeLinks:
     def remove(self, node: str) -> None:
         del self._links[node]
 
+    def is_connected(self, node: str) -> bool:
+        return node in self._links
+
     def send(self, node: str, command: m.NodeCommand) -> None:
         """A command for a lost node is dropped."""
         if (link := self._links.get(node)) is not None:

@@ -92,10 +92,10 @@ class RankLinks:
         for peer in self._all_peers():
             peer.send(SetLogLevel(level))
 
-    async def call(self, identities: Iterable[p.Identity], method: str, chunk: int = 0) -> dict[int, Any]:
+    async def call(self, identities: Iterable[p.Identity], method: str, argument: int | str = 0) -> dict[int, Any]:
         """Run `RankPeer.call` on each connected rank in `identities`, and return the results by rank."""
         peers = [peer for rank, incarnation in identities if (peer := self._peers[rank].get(incarnation))]
-        results = await asyncio.gather(*(peer.call(method, chunk) for peer in peers))
+        results = await asyncio.gather(*(peer.call(method, argument) for peer in peers))
         return {peer.rank: result for peer, result in zip(peers, results, strict=True)}
 
 

@@ -21,6 +21,7 @@ class Persistence:
         self._inherited_barred = {} if predecessor is None else predecessor.barred
         on_disk = {} if predecessor is None else predecessor.barred_on_disk
         self.writer = StateWriter(links.get_settings(), self.save_snapshot, on_disk)
+        links.adapters.save_snapshot = self.save_snapshot
 
     @property
     def barred(self) -> dict[str, str]:
@@ -51,8 +52,8 @@ class Persistence:
         if (controller := self._controller_snapshot) is not None:
             links, barred = self._links, self.barred
             state = controller, links.get_settings(), links.head_node.snapshot, barred, self.writer.barred_on_disk
-            save_snapshot(self._record, SupervisorSnapshot(*state, links.head.saved_state))
-            links.head.replicate(controller, barred)
+            save_snapshot(self._record, SupervisorSnapshot(*state, links.head.saved_state, links.adapters.saved))
+            links.head.replicate(controller, barred, links.adapters.saved)
 
     def store(self, action: StoreAction) -> None:
         self.save_snapshot()  # the barred GPUs can change without a new controller snapshot

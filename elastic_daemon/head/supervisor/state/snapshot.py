@@ -4,6 +4,7 @@ import pickle
 from dataclasses import dataclass
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.adapters import AdapterCatalog
 from elastic_daemon.head.supervisor.leadership import HeadSnapshot
 from elastic_daemon.node.node import NodeSnapshot
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
@@ -23,6 +24,7 @@ class SupervisorSnapshot:
     barred: dict[str, str]
     barred_on_disk: dict[str, str]
     head: HeadSnapshot | None = None
+    adapters: AdapterCatalog | None = None
 
 
 def save_snapshot(record: SharedRecord, snapshot: SupervisorSnapshot) -> None:

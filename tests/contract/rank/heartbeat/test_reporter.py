@@ -35,6 +35,7 @@ from elastic_daemon.rank.heartbeat.reporter import (
     open_heartbeat_page,
 )
 from elastic_daemon.rank.heartbeat.step_budget import MAX_LAYERS_BETWEEN_COLLECTIVES, StepCostModel
+from elastic_daemon.rank.lora.versions import RankLoRARequest
 from tests.contract.rank.distributed.group_ranks import Ranks, all_do, build, checked, running
 from tests.e2e.service_manager import wait_until
 from tests.support.heartbeat_pages import PageDirectory
@@ -408,8 +409,9 @@ def test_allowance_for_token_ids_in_sampling_params(listed):
 
 
 def test_allowance_for_loading_adapters():
-    adapters = {"a": SimpleNamespace(lora_name="a"), "b": SimpleNamespace(lora_name="b"), "-": None}
-    steps = StepTracker(NullHeartbeatPage(), cost=StepCostModel(lora_load_s={"a": 2.0, "b": 3.0}))
+    versions = RankLoRARequest("sql", 1, "a", num_weights=4), RankLoRARequest("sql", 2, "b", num_weights=6)
+    adapters = {"a": versions[0], "b": versions[1], "-": None}
+    steps = StepTracker(NullHeartbeatPage(), cost=StepCostModel(lora_weight_s=0.5))
     steps.track_requests({name: SimpleNamespace(lora_request=adapter) for name, adapter in adapters.items()})
 
     def allowance(names):

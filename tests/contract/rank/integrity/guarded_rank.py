@@ -45,7 +45,7 @@ class GuardedRank:
         plan = RankPlan(0, (0,), deployment.slots, scratch, adapters=adapters, integrity_checks=True)
         self.core: Any = EngineCore(build_rank_config(deployment.config, plan), LocalExecutor, False)
         self.worker = get_driver_worker(self.core.model_executor)
-        self.lora = LoRARequest(adapters[0].name, 1, adapters[0].name) if adapters else None
+        self.lora = LoRARequest(adapters[0].name, 1, adapters[0].digest) if adapters else None
         self.model = self.worker.model_runner.get_model()
         self.results: dict[str, Result] = {}
         self.numbers = itertools.count()

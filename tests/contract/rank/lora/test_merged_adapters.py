@@ -75,13 +75,12 @@ def test_only_first_shard_logs_partly_served_adapters(is_first_shard, monkeypatc
     model_manager = SimpleNamespace(model=None, _layer_aliases={"o_proj": "o_proj"})
     model_manager.find_ignored_layers = partial(DenseLoRAModelManager.find_ignored_layers, model_manager)
     targets = {"complete": ["o_proj"], "partial": ["o_proj", "router"]}
-    rank = Mock(
-        _adapter_manager=model_manager, _preloaded_adapters={name: SimpleNamespace(name=name) for name in targets}
-    )
+    rank = Mock(_adapter_manager=model_manager)
     monkeypatch.setattr(manager, "_get_adapter_shapes", lambda adapter, _: targets[adapter.name])
     monkeypatch.setattr(manager, "get_tp_group", lambda: SimpleNamespace(rank_in_group=0 if is_first_shard else 1))
     with capture_logs() as logs:
-        ElasticWorkerLoRAManager._load_all_once(rank)
+        for name in targets:
+            ElasticWorkerLoRAManager._warn_if_partial(rank, SimpleNamespace(name=name))
     assert [(entry["event"], entry["adapter"]) for entry in logs] == [
         ("adapter_served_in_part", "partial")
     ] * is_first_shard

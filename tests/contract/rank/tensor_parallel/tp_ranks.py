@@ -106,8 +106,8 @@ def generate(
         sampling = SamplingParams(
             temperature=0, max_tokens=tokens - STAGGER_TOKENS * number, ignore_eos=True, logprobs=1
         )
-        place = number % len(adapters)
-        adapter = None if adapters[place] is None else LoRARequest(adapters[place], place + 1, "memory")
+        name, digests = adapters[number % len(adapters)], {one.name: one.digest for one in core.plan.adapters}
+        adapter = None if name is None else LoRARequest(name, 1, digests[name])
         request = EngineCoreRequest(str(number), prompt, None, sampling, None, 0.0, adapter, None, None)
         core.add_request(*core.preprocess_add_request(request))
     while core.scheduler.has_requests():

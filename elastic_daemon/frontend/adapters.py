@@ -1,0 +1,87 @@
+"""Resolves the name of a LoRA adapter to a version, once per request."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextvars import ContextVar
+from typing import Any
+
+from starlette.types import ASGIApp, Receive, Scope, Send
+from vllm.lora.request import LoRARequest
+
+from elastic_daemon.controller.adapters import Adapter, AdapterCatalog
+from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL
+from elastic_daemon.vllm_compat.config.build import Deployment
+from elastic_daemon.vllm_compat.lora import list_initial_adapters
+
+_SELECTED: ContextVar[dict[str, LoRARequest]] = ContextVar("_SELECTED")
+"""The adapters that the current HTTP request has looked up, by name."""
+
+
+class _VersionRequest(LoRARequest):
+    """Its `lora_path` is the digest, by which ranks find the weights and vLLM separates cached prefixes."""
+
+    source: str = ""
+
+    @property
+    def path(self) -> str:
+        """What `/v1/models` shows."""
+        return self.source
+
+
+class ServedAdapters(Mapping[str, LoRARequest]):
+    """Stands in for `OpenAIServingModels.lora_requests`, which vLLM reads several times for each request."""
+
+    def __init__(self, deployment: Deployment, catalog: AdapterCatalog | None) -> None:
+        args = deployment.args
+        self._initial = AdapterCatalog(list_initial_adapters(args, deployment.adapters))
+        base_models = args.served_model_name or [args.model]
+        self._parents = {
+            one.name: one.base_model_name for one in args.lora_modules or () if one.base_model_name in base_models
+        }
+        self._selections: dict[int, dict[str, LoRARequest]] = {}  # of the running HTTP requests
+        self.update(catalog)
+
+    def update(self, catalog: AdapterCatalog | None) -> None:
+        self.catalog = catalog = catalog or self._initial
+        self._served = {adapter.name: self._make_request(adapter) for adapter in catalog.served}
+        self._retired = {(adapter.name, adapter.digest): self._make_request(adapter) for adapter in catalog.retired}
+
+    def _make_request(self, adapter: Adapter) -> LoRARequest:
+        """The id is the same in all API servers, for routing. Ranks choose their own."""
+        lora_id, parent = int(adapter.digest[:12], 16) + 1, self._parents.get(adapter.name)
+        return _VersionRequest(adapter.name, lora_id, adapter.digest, parent, source=adapter.path)
+
+    def __getitem__(self, name: str) -> LoRARequest:
+        selected = _SELECTED.get({})
+        if name not in selected:
+            journal = CURRENT_JOURNAL.get()
+            earlier = None if journal is None else self._retired.get((name, journal.needs.adapter))
+            selected[name] = earlier or self._served[name]
+            if journal is not None:
+                journal.select_adapter(selected[name].lora_path)
+        return selected[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._served)
+
+    def __len__(self) -> int:
+        return len(self._served)
+
+    def values(self) -> Any:
+        return self._served.values()  # listing them selects none
+
+    def find_used(self, generating: Iterable[LoRARequest | None]) -> frozenset[str]:
+        """Return the digests that requests need. `generating` includes background responses."""
+        selected = (adapter for selection in self._selections.values() for adapter in selection.values())
+        return frozenset(adapter.lora_path for adapter in (*selected, *generating) if adapter is not None)
+
+    def wrap_app(self, app: ASGIApp) -> ASGIApp:
+        async def select_once(scope: Scope, receive: Receive, send: Send) -> None:
+            selected: dict[str, LoRARequest] = {}
+            _SELECTED.set(selected)
+            self._selections[id(selected)] = selected
+            try:
+                await app(scope, receive, send)
+            finally:
+                del self._selections[id(selected)]
+
+        return select_once

@@ -1,0 +1,36 @@
+"""The catalog of LoRA adapters, under seeded schedules of changes, requests and outages."""
+
+import random
+
+import pytest
+
+from elastic_daemon.controller.adapters import DELETED_AFTER_S, Adapter, AdapterCatalog, expire
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_requests_find_their_version_and_unused_ones_go(seed):
+    rng, catalog, last_used = random.Random(seed), AdapterCatalog(), {}
+    expected, running, outage_until = {}, [], 0
+    for now in range(400):
+        is_serving, name = now >= outage_until, rng.choice("abc")
+        match rng.choices(("load", "unload", "request", "outage", "failover"), (4, 1, 4, 0.2, 0.2))[0]:
+            case "load":
+                expected[name] = Adapter(name, "latest", str(rng.randrange(20)))
+                catalog = catalog.change(name, expected[name])
+            case "unload":
+                expected.pop(name, None)
+                catalog = catalog.change(name, None)
+            case "request" if is_serving and name in expected:
+                running.append((catalog.find(name), rng.randrange(1, 60)))
+            case "outage":
+                outage_until = now + rng.randrange(100)
+            case "failover":
+                last_used = {}
+        running = [(adapter, left - is_serving) for adapter, left in running if left]
+        in_use = {adapter.digest for adapter, _ in running} if is_serving else None
+        catalog, last_used = expire(catalog, last_used, in_use, now)
+        assert {adapter.name: adapter for adapter in catalog.served} == expected
+        assert {adapter for adapter, _ in running} <= {*catalog.served, *catalog.retired}
+        assert catalog.digests <= last_used.keys()
+    catalog, last_used = expire(catalog, last_used, (), 400 + DELETED_AFTER_S)
+    assert catalog.digests == last_used.keys() == {adapter.digest for adapter in expected.values()}
