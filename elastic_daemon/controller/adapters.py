@@ -14,6 +14,8 @@ RETIRED_AFTER_S: Final = 15.0
 """How long a replaced version outlives its last request, so that a gateway can resume that request."""
 DELETED_AFTER_S: Final = 20.0
 """Its file stays longer, until a request that was resumed at the last moment has been reported."""
+MAX_CATALOG_BYTES: Final = 1 << 20
+"""The supervisor's snapshot contains the catalog, and has a fixed size."""
 
 
 @dataclass(frozen=True)

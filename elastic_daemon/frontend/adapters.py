@@ -5,6 +5,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
+from vllm.entrypoints.openai.models.serving import OpenAIServingModels
 from vllm.lora.request import LoRARequest
 
 from elastic_daemon.controller.adapters import Adapter, AdapterCatalog
@@ -30,15 +31,17 @@ class _VersionRequest(LoRARequest):
 class ServedAdapters(Mapping[str, LoRARequest]):
     """Stands in for `OpenAIServingModels.lora_requests`, which vLLM reads several times for each request."""
 
-    def __init__(self, deployment: Deployment, catalog: AdapterCatalog | None) -> None:
-        args = deployment.args
-        self._initial = AdapterCatalog(list_initial_adapters(args, deployment.adapters))
-        base_models = args.served_model_name or [args.model]
-        self._parents = {
-            one.name: one.base_model_name for one in args.lora_modules or () if one.base_model_name in base_models
-        }
+    def __init__(self) -> None:
+        self._initial = AdapterCatalog()
+        self._parents: dict[str, str] = {}
         self._selections: dict[int, dict[str, LoRARequest]] = {}  # of the running HTTP requests
+        self.update(None)
+
+    def install(self, models: OpenAIServingModels, deployment: Deployment, catalog: AdapterCatalog | None) -> None:
+        self._initial = AdapterCatalog(list_initial_adapters(deployment.args, deployment.adapters))
+        self._parents = {name: request.base_model_name for name, request in models.lora_requests.items()}
         self.update(catalog)
+        models.lora_requests = self
 
     def update(self, catalog: AdapterCatalog | None) -> None:
         self.catalog = catalog = catalog or self._initial

@@ -189,7 +189,7 @@ class ApiServer:
         self._cert_reload_lock = asyncio.Lock()
         self._draining = asyncio.Event()
         self._node_errors = RateLimitedLog()
-        self._adapters = ServedAdapters(deployment, fork_request.settings.adapters)
+        self._adapters = ServedAdapters()
         self.exposition = RegistryRenderer(REGISTRY)
         self._llm: ResumableAsyncLLM
         self._sandboxes: SandboxPool
@@ -214,7 +214,7 @@ class ApiServer:
         self._build_document = openai_app.openapi if openai_app.openapi_url else None
         openai_app.router.routes.insert(0, RouteIndex(openai_app.routes))
         state = openai_app.state
-        state.openai_serving_models.lora_requests = self._adapters
+        self._adapters.install(state.openai_serving_models, deployment, settings.adapters)
         offload_rendering(state, self._sandboxes)
         self._background = state.openai_serving_responses = BackgroundResponses(state.openai_serving_responses)
         # The middleware, from the innermost to the outermost.

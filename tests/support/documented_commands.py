@@ -133,6 +133,7 @@ BENCH_SMOKE_ARGS = {
     "bench.recovery": ("--help",),  # this and the following take minutes
     "bench.recovery_plot": ("--help",),
     "bench.chat": ("--help",),
+    "bench.lora": ("--help",),
     "bench.gpu_report": ("--help",),  # tests/unit/bench/test_gpu_report.py runs its steps
     "bench.accuracy": ("--help",),
     "bench.detection": ("--help",),

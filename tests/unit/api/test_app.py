@@ -213,6 +213,8 @@ ALLOWED = {
     "/autoscale": "GET, POST",
     "/scale_elastic_ep": "POST",
     "/reload": "POST",
+    "/v1/load_lora_adapter": "POST",
+    "/v1/unload_lora_adapter": "POST",
     "/is_scaling_elastic_ep": "POST",
     "/ranks/{rank}/exclude": "POST",
     "/ranks/{rank}/drain": "POST",

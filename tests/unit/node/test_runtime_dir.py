@@ -76,7 +76,7 @@ def test_paths_survive_rename(tmp_path: Path) -> None:
     directory = initialized(tmp_path / "run")
     (tmp_path / "run").rename(tmp_path / "elsewhere")
     with listening(Path(directory.control_socket)):
-        assert names(tmp_path / "elsewhere") == ["control.sock", "daemon.lock", "experts", "scratch"]
+        assert names(tmp_path / "elsewhere") == ["adapters", "control.sock", "daemon.lock", "experts", "scratch"]
     assert directory.zmq_addresses["input_address"] == f"ipc://{directory.stable_path}/input.sock"
     assert directory.http_socket == http_socket_path(directory.stable_path)
     directory.use_plain_path()
@@ -145,7 +145,7 @@ def test_second_daemon_error_names_owner(tmp_path: Path) -> None:
     first = initialized(tmp_path)
     with pytest.raises(StartError, match=rf"pid {os.getpid()}\).*--runtime-dir"):
         RuntimeDir(tmp_path)
-    assert names(tmp_path) == ["daemon.lock", "experts", "scratch"]
+    assert names(tmp_path) == ["adapters", "daemon.lock", "experts", "scratch"]
     first.close()
     RuntimeDir(tmp_path).close()
 
@@ -168,7 +168,7 @@ def test_killed_daemon_leftovers_are_cleared(tmp_path: Path) -> None:
     (tmp_path / "keep.txt").touch()
     directory = initialized(tmp_path)
     assert (names(directory.scratch), names(directory.experts_dir)) == (["fence"], [])
-    assert names(tmp_path) == ["daemon.lock", "experts", "keep.txt", "scratch"]
+    assert names(tmp_path) == ["adapters", "daemon.lock", "experts", "keep.txt", "scratch"]
     directory.close()
     assert names(tmp_path) == ["keep.txt"]
 
@@ -270,7 +270,9 @@ def test_falls_back_while_another_daemon_has_the_path(tmp_path: Path, monkeypatc
         before = names(path), names(path / "experts")
         assert not old.check()
         assert (
-            (names(path), names(path / "experts")) == before == (["daemon.lock", "experts", "scratch"], ["0-1.expert"])
+            (names(path), names(path / "experts"))
+            == before
+            == (["adapters", "daemon.lock", "experts", "scratch"], ["0-1.expert"])
         )
         new.close()
         assert old.check(), "the path is free again"

@@ -138,7 +138,12 @@ def test_vllm_server_variables(variable: VllmEnvVar) -> None:
     if refused:
         assert load_error(**{name: "7"}).startswith(f"{name}=7 is not supported: ")
     else:
-        load(**{name: "7"})
+        load(**{name: "1"})
+
+
+@pytest.mark.parametrize(("value", "is_on"), [("1", True), (" True ", True), ("0", False), ("", False)])
+def test_vllms_variable_allows_changes_of_adapters(value: str, is_on: bool) -> None:
+    assert SettingsSources({}, {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": value}).load().settings.runtime_lora is is_on
 
 
 DURATIONS = [

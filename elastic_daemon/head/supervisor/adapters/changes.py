@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from elastic_daemon.controller.adapters import Adapter, AdapterCatalog, expire
+from elastic_daemon.controller.adapters import MAX_CATALOG_BYTES, Adapter, AdapterCatalog, expire
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.nodes.head_failover import Adoption
 from elastic_daemon.controller.nodes.roster import Roster
@@ -91,13 +91,16 @@ class AdapterChanges:
         self._reader = self._reader or AdapterReader(self._get_node().zygote)
         async with self._reader.read(name, path, self._runtime.adapters_dir) as (digest, file), self._lock:
             self._require_free(name, may_replace)
+            catalog = self._catalog.change(name, Adapter(name, path, digest))
+            if len(msgspec.json.encode(catalog)) > MAX_CATALOG_BYTES:
+                raise ConfigError(f"the daemon already has {len(self._catalog.served)} adapters; unload some")
             try:
                 self._staged.add(digest)
                 await self.copies.list_files(HEAD_NODE)  # no earlier deletion is still running
                 file.rename(file.with_name(digest))
                 await self._distribute(digest)
                 await self._try_on_a_rank(digest)
-                await self._commit(self._catalog.change(name, Adapter(name, path, digest)))
+                await self._commit(catalog)
             finally:
                 self._staged.clear()
         self._events.record("adapter_loaded", {"adapter": name, "path": path, "digest": digest})
@@ -170,9 +173,10 @@ class AdapterChanges:
 
     async def restore(self, adoption: Adoption | None) -> None:
         """In the first supervisor, continue with the adapters of an earlier head, or of this one before its crash."""
+        settings = self._get_settings()
         if adoption is not None:
             self.saved = adoption.state.adapters
-        elif self._get_settings().runtime_lora:
+        elif settings.runtime_lora and settings.leader_lease is None:  # or another head may have changed them since
             self.saved = load_state(self._runtime.adapter_catalog, "adapters", self._parse_saved)
         if self.saved is None:
             self.forget()

@@ -240,7 +240,7 @@ class FrontendLink:
 
     def _send_settings(self) -> None:
         if self._peer is not None:
-            self._peer.send(replace(self.settings, adapters=self.adapters))
+            self._peer.send(self.settings if self.adapters is None else replace(self.settings, adapters=self.adapters))
             self._unacked_settings += 1
 
     def _send_membership(self) -> None:

@@ -51,7 +51,7 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.build import avoid_cuda_init
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
-from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
+from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan, get_rank_plan
 from elastic_daemon.wire.rank_messages import Rendezvous
 from tests.contract.models.families import FAMILIES
 from tests.contract.models.family_ranks import Fork, checkpoint, prepare
@@ -106,8 +106,11 @@ def generate(
         sampling = SamplingParams(
             temperature=0, max_tokens=tokens - STAGGER_TOKENS * number, ignore_eos=True, logprobs=1
         )
-        name, digests = adapters[number % len(adapters)], {one.name: one.digest for one in core.plan.adapters}
-        adapter = None if name is None else LoRARequest(name, 1, digests[name])
+        place = number % len(adapters)
+        adapter = None
+        if name := adapters[place]:
+            digests = {one.name: one.digest for one in get_rank_plan(core.vllm_config).adapters}
+            adapter = LoRARequest(name, place + 1, digests[name])
         request = EngineCoreRequest(str(number), prompt, None, sampling, None, 0.0, adapter, None, None)
         core.add_request(*core.preprocess_add_request(request))
     while core.scheduler.has_requests():
