@@ -28,7 +28,16 @@ def check_checkpoint_complete(model: str, load_config: Any) -> None:
     if damaged := find_damaged_files(Path(model), lambda: find_weights(model, None, load_config)[1]):
         more = [f"and {len(damaged) - MAX_LISTED_FILES} more"] if len(damaged) > MAX_LISTED_FILES else []
         listing = ", ".join([*damaged[:MAX_LISTED_FILES], *more])
-        raise StartError(f"the checkpoint in {model} is incomplete: {listing}; download it again")
+        raise StartError(f"the checkpoint in {model} is incomplete: {listing}; copy it again from a complete source")
+
+
+def check_tokenizer_complete(tokenizer: Any) -> None:
+    """Raise StartError if its files are missing: transformers then builds a tokenizer without a vocabulary."""
+    if tokenizer is not None and {*tokenizer.encode("a 1", add_special_tokens=False)} <= {*tokenizer.all_special_ids}:
+        raise StartError(
+            "the model is incomplete: it lacks tokenizer.json or another vocabulary. Add it, or pass --tokenizer or "
+            "--skip-tokenizer-init"
+        )
 
 
 def find_weights(model: str, revision: str | None, load_config: Any) -> tuple[str, Collection[str]]:

@@ -46,6 +46,8 @@ COMMIT_PATTERN: Final = re.compile(r"[0-9a-f]{40}")
 MANIFEST: Final = ".complete"
 """Has the size of each file of a snapshot. It is written last."""
 
+CONFIG_FILES: Final = ("config.json", "params.json")
+
 MISTRAL_FORMAT: Final = "-mistral"
 """Each selection of a commit's files has its own snapshot, which must not grow while a daemon serves it."""
 
@@ -88,6 +90,8 @@ class S3Cache:
 
         revision = args.revision if COMMIT_PATTERN.fullmatch(args.revision or "") else ""
         if commit := fetch(vars(args), "model", variant, commit or revision):
+            if not (args.hf_config_path or any(Path(args.model, name).exists() for name in CONFIG_FILES)):
+                raise StartError(f"{url} is incomplete: it lacks config.json")
             args.served_model_name, args.revision = args.served_model_name or [url], None
         for holder, field, files in (
             (vars(args), "tokenizer", METADATA_ONLY),
@@ -181,7 +185,7 @@ def _list_files(url: str) -> dict[str, S3Object]:
 @translate_errors()
 def _download_files(source: S3Source, objects: Mapping[str, S3Object], names: Iterable[str], concurrency: int) -> None:
     """Link the files into the snapshot, and download those that no earlier attempt or commit has left."""
-    prefix, repo_dir = S3Prefix(source.repository, concurrency), source.repo_dir
+    prefix, repo_dir = S3Prefix(source.repository, concurrency, is_patient=True), source.repo_dir
     for name in names:
         blob = repo_dir / "blobs" / _digest((name, *objects[name]))
         link = repo_dir / "snapshots" / str(source.commit) / name

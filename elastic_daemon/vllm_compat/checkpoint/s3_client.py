@@ -18,6 +18,8 @@ MODEL_FILES: Final = (WEIGHT_FILES, *METADATA_FILES, "*.json", "*.jinja")
 MODEL_DIRECTORIES: Final = ("", "additional_chat_templates/")
 
 DEFAULT_CONCURRENCY: Final = 16
+DOWNLOAD_REQUEST_ATTEMPTS: Final = 8
+"""For each part of 8 MiB. With boto3's backoff, a download continues after an outage of about a minute."""
 CHANGED_MESSAGE: Final = "its objects changed during the download; start again when the upload is complete"
 CREDENTIALS_HINT: Final = "check the credentials, and that they allow s3:ListBucket and s3:GetObject"
 
@@ -34,7 +36,7 @@ class S3Object(NamedTuple):
 class S3Prefix:
     """The objects below an `s3://` URL. Call the constructor and all methods inside `translate_errors`."""
 
-    def __init__(self, url: str, concurrency: int = DEFAULT_CONCURRENCY) -> None:
+    def __init__(self, url: str, concurrency: int = DEFAULT_CONCURRENCY, *, is_patient: bool = False) -> None:
         import boto3
         from boto3.s3.transfer import TransferConfig
         from botocore import UNSIGNED
@@ -44,7 +46,11 @@ class S3Prefix:
         self._bucket, _, path = url.removeprefix(S3_SCHEME).rstrip("/").partition("/")
         self._prefix = path and f"{path}/"
         self._transfer = TransferConfig(max_concurrency=concurrency, preferred_transfer_client="classic")
-        options: dict[str, Any] = {"max_pool_connections": concurrency, "retries": {"mode": "standard"}}
+        retries: dict[str, Any] = {"mode": "standard"}
+        if is_patient and "AWS_MAX_ATTEMPTS" not in os.environ:
+            # Parallel requests would spend the retry quota of the standard mode within seconds.
+            retries = {"mode": "legacy", "total_max_attempts": DOWNLOAD_REQUEST_ATTEMPTS}
+        options: dict[str, Any] = {"max_pool_connections": concurrency, "retries": retries}
         if (virtual := _read_switch("RUNAI_STREAMER_S3_USE_VIRTUAL_ADDRESSING")) is not None:
             options["s3"] = {"addressing_style": "virtual" if virtual else "path"}
         if _read_switch("RUNAI_STREAMER_S3_UNSIGNED"):

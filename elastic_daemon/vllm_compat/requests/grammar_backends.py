@@ -22,6 +22,7 @@ from vllm.v1.structured_output.backend_types import StructuredOutputBackend
 from xgrammar.tvm_ffi_binding._ffi_api import GrammarMatcher
 
 from elastic_daemon import patches
+from elastic_daemon.vllm_compat.checkpoint.completeness import check_tokenizer_complete
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
 
 log = structlog.get_logger(__name__)
@@ -56,6 +57,7 @@ def preload_grammar_backends(config: VllmConfig) -> None:
     """Load the tokenizer and backends once in the zygote, which saves each rank and front end seconds at startup.
 
     A tokenizer can run arbitrary code, and forks lose its threads, so this is skipped unless a trial fork succeeds.
+    Raise StartError if the model has no tokenizer files.
     """
     global _preloaded_backends
     try:
@@ -90,7 +92,7 @@ def thread_stack_size(size: int) -> Iterator[None]:
 
 def _check_tokenizer_fork_safe(config: VllmConfig) -> None:
     signal.alarm(TOKENIZER_CHECK_TIMEOUT_S)
-    cached_tokenizer_from_config(config.model_config)
+    check_tokenizer_complete(cached_tokenizer_from_config(config.model_config))
     if len(os.listdir("/proc/self/task")) > 1 or torch.cuda.is_initialized():
         raise RuntimeError("loading the tokenizer starts threads or initializes CUDA")
 

@@ -1,5 +1,6 @@
 """A model in a real S3 server becomes a complete local snapshot of one version, or an error."""
 
+import contextlib
 import json
 import logging
 import os
@@ -17,6 +18,7 @@ from elastic_daemon.vllm_compat.checkpoint.s3_cache import MANIFEST, S3Cache
 from elastic_daemon.vllm_compat.checkpoint.s3_client import S3Prefix
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from tests.support.s3_server import ACCESS_KEY, BUCKET, SECRET_KEY, S3Server
+from tests.support.service_proxy import ServiceProxy
 
 pytestmark = [pytest.mark.contract, pytest.mark.slow]
 
@@ -148,6 +150,28 @@ def test_failed_download_is_not_served_and_resumes(url, tmp_path, monkeypatch, c
     assert read(localize(url)[0].model) == FILES and not list(tmp_path.rglob("*.incomplete"))
 
 
+def test_download_continues_after_refused_connections(server, url, tmp_path, monkeypatch):
+    """More than boto3 retries by default."""
+    refusals = iter(range(4))
+    is_down = (tmp_path / "down").exists
+
+    def route():
+        return None if is_down() and next(refusals, None) is not None else int(server.endpoint.rpartition(":")[2])
+
+    def cut(self, name, listed, file, original=S3Prefix.download):
+        if name == "2.safetensors":
+            (tmp_path / "down").touch()
+            self._client.close()
+        original(self, name, listed, file)
+
+    with contextlib.closing(ServiceProxy(route)) as proxy:
+        monkeypatch.setenv("RUNAI_STREAMER_S3_ENDPOINT", f"http://{proxy.address}")
+        monkeypatch.setattr(download, "DOWNLOAD_ATTEMPTS", 1)
+        monkeypatch.setattr(S3Prefix, "download", cut)
+        assert read(localize(url)[0].model) == FILES
+    assert next(refusals, None) is None
+
+
 def test_complete_cache_is_served_while_the_store_is_down_and_repaired_later(url, monkeypatch, closed_endpoint):
     args, commit = localize(url)
     with monkeypatch.context() as patch, socket.create_server(("127.0.0.1", 0)) as silent:
@@ -167,6 +191,9 @@ def test_missing_things_are_named(server, url, tmp_path):
         localize("s3://no-such-bucket/model")
     with pytest.raises(ConfigError, match=url[:-1]):
         localize(url[:-1])
+    server.client.delete_object(Bucket=BUCKET, Key=f"{tmp_path.name}/config.json")
+    with pytest.raises(StartError, match=r"config\.json"):
+        localize(url)
     server.client.delete_object(Bucket=BUCKET, Key=f"{tmp_path.name}/2.safetensors")
     with pytest.raises(StartError, match=r"2\.safetensors"):
         localize(url)

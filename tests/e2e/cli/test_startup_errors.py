@@ -56,6 +56,12 @@ def test_unsupported_url_is_refused_with_its_own_error(tmp_path: Path) -> None:
     assert error_line(output).replace(url, missing) != error_line(serve(tmp_path, missing)[1])
 
 
+def test_model_without_tokenizer_files_is_refused(tmp_path: Path) -> None:
+    model = shutil.copytree(BUNDLED_MODEL, tmp_path / "model", ignore=shutil.ignore_patterns("tokenizer*"))
+    status, output = serve(tmp_path, str(model), "--data-parallel-size", "1")
+    assert status == 3 and "tokenizer.json" in output
+
+
 @pytest.mark.slow
 def test_dense_model_is_refused(tmp_path: Path) -> None:
     model = tmp_path / "dense"
