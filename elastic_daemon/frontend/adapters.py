@@ -1,5 +1,6 @@
 """Resolves the name of a LoRA adapter to a version, once per request."""
 
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any
@@ -12,6 +13,9 @@ from elastic_daemon.controller.adapters import Adapter, AdapterCatalog
 from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.lora import list_initial_adapters
+
+KEEP_S = 2.0
+"""Longer than the interval of the reports to the supervisor."""
 
 _SELECTED: ContextVar[dict[str, LoRARequest]] = ContextVar("_SELECTED")
 """The adapters that the current HTTP request has looked up, by name."""
@@ -35,6 +39,7 @@ class ServedAdapters(Mapping[str, LoRARequest]):
         self._initial = AdapterCatalog()
         self._parents: dict[str, str] = {}
         self._selections: dict[int, dict[str, LoRARequest]] = {}  # of the running HTTP requests
+        self._kept_until: dict[str, float] = {}
         self.update(None)
 
     def install(self, models: OpenAIServingModels, deployment: Deployment, catalog: AdapterCatalog | None) -> None:
@@ -72,10 +77,16 @@ class ServedAdapters(Mapping[str, LoRARequest]):
     def values(self) -> Any:
         return self._served.values()  # listing them selects none
 
+    def keep(self, digests: Iterable[str]) -> None:
+        """Count these as used for now, because a gateway has requests with them, perhaps on another daemon."""
+        self._kept_until |= dict.fromkeys(digests, time.monotonic() + KEEP_S)
+
     def find_used(self, generating: Iterable[LoRARequest | None]) -> frozenset[str]:
         """Return the digests that requests need. `generating` includes background responses."""
         selected = (adapter for selection in self._selections.values() for adapter in selection.values())
-        return frozenset(adapter.lora_path for adapter in (*selected, *generating) if adapter is not None)
+        now = time.monotonic()
+        self._kept_until = {digest: until for digest, until in self._kept_until.items() if now < until}
+        return frozenset(one.lora_path for one in (*selected, *generating) if one is not None).union(self._kept_until)
 
     def wrap_app(self, app: ASGIApp) -> ASGIApp:
         async def select_once(scope: Scope, receive: Receive, send: Send) -> None:

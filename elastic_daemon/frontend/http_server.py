@@ -238,7 +238,9 @@ class ApiServer:
         if settings.serves_gateways:
             self._capabilities = describe_capabilities(deployment)
             key, fingerprint = settings.gateway_key, state.openai_serving_chat.system_fingerprint
-            app = TunnelMiddleware(app, key, self._client, self._get_state, self._get_status, fingerprint)
+            app = TunnelMiddleware(
+                app, key, self._client, self._get_state, self._get_status, fingerprint, self._adapters.keep
+            )
         _configure_uvicorn_logging()
         self._server = EmbeddedServer(make_server_config(app, tls, get_keep_alive_s(), lifespan="on", log_config=None))
 
@@ -269,6 +271,7 @@ class ApiServer:
             self._capabilities,
             models=self._capabilities.models | {adapter.name: adapter.digest for adapter in catalog.served},
             retired=frozenset((adapter.name, adapter.digest) for adapter in catalog.retired),
+            loads_adapters=self._fork_request.settings.runtime_lora,
             state=state,
             weights=self._client.membership.weights,
             has_room=not self._client.load.is_saturated and self._gates.rejection_reason() is None,

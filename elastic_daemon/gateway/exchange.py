@@ -64,7 +64,9 @@ class Exchanges:
         self.key_header = tunnel.KEY_HEADER.encode(), config.key.encode()
         self.metrics, self.memory = metrics, memory
         self.dispatcher = Dispatcher(Timeouts(config.silence_timeout_s, config.hold_timeout_s))
-        self.upstreams = Upstreams(config, self.dispatcher, self.act)
+        self.upstreams = Upstreams(
+            config, self.dispatcher, self.act, lambda: {request.needs.adapter for request in self.running}
+        )
         self.running: dict[Request, Exchange] = {}
         self._has_held = False
 

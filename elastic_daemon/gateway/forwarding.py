@@ -13,11 +13,10 @@ from starlette.types import Message, Receive, Scope, Send
 
 from elastic_daemon.api.access_log import LOG_FIELDS
 from elastic_daemon.api.body_budget import SMALL_BODY_BYTES, BodyBudget
-from elastic_daemon.api.error_responses import RejectedError, error_response, unavailable
+from elastic_daemon.api.error_responses import RejectedError, bad_request, unavailable
 from elastic_daemon.api.paths import (
     ADAPTER_PATHS,
     SAFE_METHODS,
-    UNLOAD_ADAPTER_PATH,
     is_control_path,
     is_mutating_request,
 )
@@ -86,6 +85,9 @@ class Forwarding:
     ) -> None:
         started_at, memory = time.monotonic(), self.exchanges.memory
         headers = dict(scope["headers"])
+        if scope["path"] in ADAPTER_PATHS and len(self.exchanges.dispatcher.daemons) > 1:
+            # No gateway could change all of them or none, and a name would then mean different weights.
+            raise RejectedError(bad_request("this gateway has several daemons: send the change to each of them"))
         if _may_upload_much(headers) and not self._is_trusted(credentials):
             check = await self._check_key(credentials, scope)
             if check.status_code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.SERVICE_UNAVAILABLE):
@@ -97,8 +99,6 @@ class Forwarding:
             await body.read()
             required = REQUEST_BYTES + (0 if body.is_counted else body.size)
             outgoing = Outgoing(scope["method"], _get_target(scope), make_upstream_headers(scope), body.take())
-            if scope["path"] in ADAPTER_PATHS and len(self.exchanges.dispatcher.daemons) > 1:
-                return await (await self._send_to_all(scope, outgoing))(scope, receive, send)
             demand = self._read_demand(policy, scope, headers, outgoing)
             if not memory.require(required):
                 raise RejectedError(unavailable("the gateway has no memory for another request (see --max-memory)"))
@@ -164,25 +164,13 @@ class Forwarding:
 
     async def _fetch(self, scope: Scope, target: bytes, demand: Demand) -> Response:
         """GET a route with the client's headers, for the gateway's own use. Raise ClientDisconnect."""
-        return await self._exchange(scope, Outgoing("GET", target, make_upstream_headers(scope)), demand)
-
-    async def _send_to_all(self, scope: Scope, outgoing: Outgoing) -> Response:
-        """Change the adapters of every daemon, or a name would mean different versions."""
-        responses: dict[str, Response] = {}
-        for daemon in tuple(self.exchanges.dispatcher.daemons.values()):
-            demand = Demand(Kind.CONTROL, is_repeatable=False, upstream=daemon.url)
-            absent = unavailable("the daemon cannot be reached")
-            responses[daemon.url] = await self._exchange(scope, outgoing, demand) if daemon.is_reachable else absent
-        return merge_change_responses(responses, is_removal=scope["path"] == UNLOAD_ADAPTER_PATH)
-
-    async def _exchange(self, scope: Scope, outgoing: Outgoing, demand: Demand) -> Response:
         messages: list[Message] = []
 
         async def collect(message: Message) -> None:
             messages.append(message)
 
         reply = Reply(cycle := scope["state"][CYCLE], collect, ErrorFormat.OPENAI)
-        await Exchange(self.exchanges, demand, outgoing, reply).run()
+        await Exchange(self.exchanges, demand, Outgoing("GET", target, make_upstream_headers(scope)), reply).run()
         if cycle.disconnected:
             raise ClientDisconnect
         response = Response(b"".join(message["body"] for message in messages[1:]), messages[0]["status"])
@@ -203,19 +191,6 @@ class Forwarding:
                 for model in json.loads(bytes(response.body))["data"]:
                     models.setdefault(model["id"], model)
         return JSONResponse({"object": "list", "data": list(models.values())})
-
-
-def merge_change_responses(responses: dict[str, Response], *, is_removal: bool) -> Response:
-    """Return the daemons' common response, or an error with that of each. What a daemon lacks counts as removed."""
-    statuses = {response.status_code: response for response in responses.values()}
-    if is_removal and HTTPStatus.OK in statuses:
-        statuses.pop(HTTPStatus.NOT_FOUND, None)
-    if len(statuses) == 1:
-        return next(iter(statuses.values()))
-    results = (f"{url}: {one.status_code} {bytes(one.body).decode(errors='replace')}" for url, one in responses.items())
-    return error_response(
-        max(statuses), "PartialChangeError", f"the daemons responded differently. {'; '.join(results)}"
-    )
 
 
 def _may_upload_much(headers: dict[bytes, bytes]) -> bool:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Set
 from typing import Any, Final
 
 import msgspec
@@ -24,7 +24,8 @@ URGENT_POLL_INTERVAL_S: Final = 0.05
 """While requests wait for an upstream."""
 POLL_TIMEOUT_S: Final = 2.0
 RESOLVE_INTERVAL_S: Final = 1.0
-MAX_STATUS_BYTES: Final = 4 << 20
+MAX_STATUS_BYTES: Final = 4 << 20  # it lists every adapter
+MAX_KEPT_ADAPTERS: Final = 200  # their digests must fit in a header
 
 NO_ANSWER: Final = "no answer"
 HINTS: Final = {
@@ -65,22 +66,22 @@ class Upstream:
             options |= {"ssl": config.upstream_tls, "server_hostname": target.server_name or target.host}
         self.pool = ConnectionPool(**options)
         self.poll_now = asyncio.Event()
-        headers = [(b"host", self.authority), (tunnel.KEY_HEADER.encode(), config.key.encode())]
-        self._poll_head = encode_head("GET", tunnel.STATUS_PATH.encode(), headers)
+        self._poll_headers = [(b"host", self.authority), (tunnel.KEY_HEADER.encode(), config.key.encode())]
 
     def on_request_failed(self) -> None:
         """Only a poll takes an upstream out, because the request may be at fault."""
         self.pool.close_idle()  # they may lead to the same dead process
         self.poll_now.set()
 
-    async def poll(self) -> tuple[ServerStatus | None, bool, str | None]:
-        """Return the status, whether anything has responded, and why the daemon is not ready."""
-        poll = _Poll()
+    async def poll(self, adapters: Collection[str]) -> tuple[ServerStatus | None, bool, str | None]:
+        """Ask to keep `adapters`. Return the status, whether anything responded, and why the daemon is not ready."""
+        poll, kept = _Poll(), ",".join(sorted(adapters)[:MAX_KEPT_ADAPTERS]).encode()
+        headers = [*self._poll_headers, *([(tunnel.ADAPTER_HEADER.encode(), kept)] if kept else ())]
         try:
             async with asyncio.timeout(POLL_TIMEOUT_S):
                 connection = self.pool.take() or await self.pool.connect()
                 try:
-                    connection.send(self._poll_head, (), poll)
+                    connection.send(encode_head("GET", tunnel.STATUS_PATH.encode(), headers), (), poll)
                     await poll.done.wait()
                 finally:
                     self.pool.give_back(connection)
@@ -103,7 +104,15 @@ def describe_error(error: BaseException) -> str:
 class Upstreams:
     """Keeps the dispatcher's daemons up to date, and calls `on_change` whenever it has told it something."""
 
-    def __init__(self, config: GatewayConfig, dispatcher: Dispatcher, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        config: GatewayConfig,
+        dispatcher: Dispatcher,
+        on_change: Callable[[], None],
+        get_adapters: Callable[[], Set[str]],
+    ) -> None:
+        """`get_adapters` returns the digests of those that the running requests have begun with."""
+        self._get_adapters = get_adapters
         self._config, self._dispatcher, self._on_change = config, dispatcher, on_change
         self._weights: Mapping[Target, float] = {}
         self._addresses: dict[Target, list[str]] = {}
@@ -171,7 +180,9 @@ class Upstreams:
         while True:
             upstream.poll_now.clear()
             number = self._dispatcher.begin_poll()
-            status, is_reachable, problem = await upstream.poll()
+            # A request may have to move here long after this daemon's own last request for a replaced adapter.
+            retired = {digest for _, digest in daemon.last_status.retired} if daemon.last_status else set()
+            status, is_reachable, problem = await upstream.poll(retired and retired & self._get_adapters())
             if problem is not None and problem != logged:
                 log.warning("upstream_not_ready", upstream=daemon.url, reason=problem)
             elif status is not None and problem != logged:

@@ -161,6 +161,10 @@ def _require_finite(adapter: LoRAAdapter, dtype: torch.dtype) -> None:
     for name, tensor in adapter.tensors.items():
         if problem := find_invalid_value(tensor, dtype):
             raise ConfigError(f"{name} has {problem}; use a checkpoint from before training diverged")
+        if "_B" in name and (
+            problem := find_invalid_value(tensor.float() * adapter.config.vllm_lora_scaling_factor, dtype)
+        ):
+            raise ConfigError(f"scaled by lora_alpha, {name} has {problem}")
 
 
 def _load_tensors(directory: Path, on_read: Callable[[bytes], None]) -> dict[str, torch.Tensor]:

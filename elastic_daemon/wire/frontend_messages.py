@@ -141,7 +141,8 @@ class FrontendSettings:
     mirror the daemon's settings.
 
     `in_handover` tells gateways that the next head takes over as soon as their requests have left. With `hosts_key`,
-    the gateways of worker nodes may connect. `adapters` is null while they are those of `--lora-modules`.
+    the gateways of worker nodes may connect. `adapters` is null while they are those of `--lora-modules`,
+    which only `runtime_lora` can change.
     """
 
     keys: tuple[str, ...] = field(repr=False)
@@ -159,6 +160,7 @@ class FrontendSettings:
     gateway_key: str | None = field(default=None, repr=False)
     hosts_key: str | None = None
     adapters: AdapterCatalog | None = None
+    runtime_lora: bool = False
 
     @property
     def serves_gateways(self) -> bool:

@@ -19,7 +19,7 @@ KEY_HEADER: Final = f"{HEADER_PREFIX}key"
 JOURNAL_BYTES_HEADER: Final = f"{HEADER_PREFIX}journal-bytes"
 WEIGHTS_HEADER: Final = f"{HEADER_PREFIX}weights"
 ADAPTER_HEADER: Final = f"{HEADER_PREFIX}adapter"
-"""The digest of the adapter with which a request has begun."""
+"""The digest of the adapter with which a request has begun. A poll lists those that the daemon should keep."""
 FORWARDED_FOR: Final = b"x-forwarded-for"
 """A gateway adds this last, with its client's address."""
 CONTENT_TYPE: Final = "application/vnd.elastic-daemon.tunnel.v1"
@@ -72,6 +72,7 @@ class ServerStatus(msgspec.Struct, frozen=True):
     stores_responses: bool = False
     edge: dict[str, Any] = {}
     retired: frozenset[tuple[str, str]] = frozenset()
+    loads_adapters: bool = False  # while it serves
 
 
 _PROGRESS: Final = struct.Struct("!Bf?")

@@ -70,7 +70,9 @@ class TunnelMiddleware:
         get_state: Callable[[], ServerState],
         get_status: Callable[[ServerState], ServerStatus],
         fingerprint: str | None,
+        keep_adapters: Callable[[list[str]], None],
     ) -> None:
+        self._keep_adapters = keep_adapters
         self._app, self._key, self._client = app, None if key is None else key.encode(), client
         self._get_state, self._get_status, self._fingerprint = get_state, get_status, fingerprint
         self._root_path = get_status(ServerState.UNAVAILABLE).edge["root_path"]
@@ -92,6 +94,8 @@ class TunnelMiddleware:
         if not from_node and not hmac.compare_digest(key, self._key or b""):
             response: Response = error_response(403, "ForbiddenError", "this daemon has another gateway key")
         elif wire.is_status_poll(scope):
+            if adapters := headers.get(_ADAPTER_HEADER):
+                self._keep_adapters(adapters.decode("latin-1").split(","))
             response = Response(msgspec.json.encode(self._get_status(get_state())), media_type=wire.CONTENT_TYPE)
         else:
             CURRENT_ORIGIN.set(Origin.NODE if from_node else Origin.GATEWAY)

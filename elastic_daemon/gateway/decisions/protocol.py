@@ -44,7 +44,6 @@ class Demand:
     stored_id: str | None = None
     body_bytes: int = 0
     is_repeatable: bool = True
-    upstream: str | None = None  # the URL of the only daemon that a control request is for
 
 
 class Move(StrEnum):

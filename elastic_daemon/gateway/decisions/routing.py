@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Collection, Sequence
+from http import HTTPStatus
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
@@ -16,7 +17,7 @@ MAX_SHARED: Final = 4
 def find_capable(daemons: Collection[Daemon], request: Request) -> list[Daemon]:
     """Return the daemons that could serve the request when they were last seen, and have not refused it."""
     if request.demand.kind is Kind.CONTROL:
-        return [one for one in daemons if request.demand.upstream in (None, one.url)]
+        return list(daemons)
     known = {one: one.last_status for one in daemons if one.last_status is not None}
     if request.has_begun:
         capable = [one for one, status in known.items() if _can_continue(status, request)]
@@ -26,6 +27,8 @@ def find_capable(daemons: Collection[Daemon], request: Request) -> list[Daemon]:
         if not (capable or request.refused_by or any(one.is_expected for one in daemons if one not in known)):
             with_model = [one for one in listed if request.demand.model in known[one].models]
             return with_model or listed  # it gets a daemon's own error
+        if not capable and {*request.refused_by.values()} == {HTTPStatus.NOT_FOUND}:
+            capable = [one for one in listed if known[one].loads_adapters]  # perhaps since the last poll
     untried = [one for one in capable if one not in request.refused_by]
     return [one for one in untried if known[one].max_model_len > request.refused_context]
 

@@ -150,6 +150,7 @@ BROKEN = {
     "common rank": edit_tensors(lambda weight: weight[:, :-1]),
     "not a matrix": edit_tensors(lambda weight: weight[0]),
     "lora_alpha": edit_config(lora_alpha=float("inf")),
+    "scaled by": edit_config(lora_alpha=1e38),
     "DoRA": edit_config(use_dora=True),
     "--max-lora-rank": rewrite(rank=64, r=8),
     "experts": rewrite(modules=("down_proj",)),
@@ -215,7 +216,7 @@ def test_unused_versions_are_deleted(cluster, versions, tmp_path):
     cluster.wait_for(lambda: os.listdir(cluster.runtime_dir / "adapters") == ["catalog.json"], 3 * DELETED_AFTER_S)
 
 
-def test_gateway_changes_every_daemon_and_a_crashed_one_keeps_its_adapters(versions, tmp_path):
+def test_two_daemons_keep_what_a_gateway_needs_and_a_crashed_one_keeps_its_adapters(versions, tmp_path):
     admin_key = write_key(tmp_path / "admin.key", ADMIN["Authorization"].removeprefix("Bearer "))
     keys = "--gateway-key", str(write_key(tmp_path / "daemon.key", KEY)), "--admin-key-file", str(admin_key)
     flags = "--data-parallel-size", "1", *LORA, *keys
@@ -224,14 +225,17 @@ def test_gateway_changes_every_daemon_and_a_crashed_one_keeps_its_adapters(versi
         Cluster(tmp_path / "b", *flags, env=ENV) as b,
         Gateway(tmp_path, a.url, b.url) as gateway,
     ):
+        assert change(gateway.wait_until_ready(2), "load", "sql", lora_path=str(versions[0].path)).status_code == 400
+        load(a, "sql", versions[0], tmp_path)
+        load(b, "sql", versions[0], tmp_path)
         load(b, "only-b", versions[1], tmp_path)
-        load(gateway.wait_until_ready(2), "sql", versions[0], tmp_path)
-        assert (list_adapters(a), list_adapters(b)) == (["sql"], ["only-b", "sql"])
         assert_serves(gateway, "only-b", versions[1])
-        assert change(gateway, "unload", "only-b").status_code == 200
-        signal_all(a, signal.SIGKILL)
+        assert change(b, "unload", "sql").status_code == 200
+        assert change(b, "unload", "only-b").status_code == 200
+        while len(os.listdir(b.runtime_dir / "adapters")) > 2:  # until the version that nobody needs is gone
+            assert_serves(gateway, "sql", versions[0])
+        assert_serves(gateway, "sql", versions[0], during=lambda: signal_all(a, signal.SIGKILL), at_tokens=12)
         a.process.wait(20)
-        assert_serves(gateway, "sql", versions[0])
     with Cluster(tmp_path / "a", *flags, env=ENV) as a, Cluster(tmp_path / "b", *flags, env=ENV) as b:
         assert (list_adapters(a), list_adapters(b)) == (["sql"], [])
         assert_serves(a, "sql", versions[0])

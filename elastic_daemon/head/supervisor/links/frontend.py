@@ -284,6 +284,7 @@ def make_frontend_settings(settings: Settings) -> FrontendSettings:
         max_request_memory_bytes=settings.max_request_memory,
         ignore_rank_header=settings.ignore_rank_header,
         gateway_key=settings.gateway_secret,
+        runtime_lora=settings.runtime_lora,
         # A daemon on loopback trusts its clients as local users, so worker nodes must not bring it others.
         hosts_key=None if settings.hosts_listen is None or rules.loopback else str(settings.hosts_key),
     )
