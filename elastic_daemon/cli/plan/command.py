@@ -16,7 +16,7 @@ from elastic_daemon.checkpoint.size.traits import WHOLE_MEDIA_TOKENS, ModelTrait
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.plan.arguments import DEFAULT_RECOVERY_S, KV_VALUE_BYTES
 from elastic_daemon.cli.plan.autoscaling import plan_autoscaling
-from elastic_daemon.cli.plan.launch import make_common_flags, make_helm_values, make_serve_command
+from elastic_daemon.cli.plan.launch import find_chart_obstacle, make_common_flags, make_helm_values, make_serve_command
 from elastic_daemon.cli.plan.layout import Layout, requested_goal
 from elastic_daemon.cli.plan.memory import Workload, estimate_host_memory, estimate_kv_pool
 from elastic_daemon.cli.plan.more_gpus import RanksNeeded, find_ranks_needed
@@ -76,11 +76,9 @@ def make_plan(args: argparse.Namespace) -> Plan:
         return plan
     host = estimate_host_memory(model, layout, chosen.option, pool.bytes_per_node)
     flags = make_common_flags(args, chosen, traits)
-    command, values = (
-        make_serve_command(args, layout, chosen, flags),
-        make_helm_values(args, layout, chosen, flags, host),
-    )
-    return replace(plan, launch=Launch(host, command, values))
+    obstacle = find_chart_obstacle(layout, chosen.goal)
+    values = None if obstacle else make_helm_values(args, layout, chosen, flags, host)
+    return replace(plan, launch=Launch(host, make_serve_command(args, layout, chosen, flags), values, obstacle))
 
 
 def _recovery_s(args: argparse.Namespace, default: float) -> float:

@@ -6,7 +6,7 @@ import shlex
 from typing import Any, Final
 
 from elastic_daemon.checkpoint.size.traits import ModelTraits
-from elastic_daemon.cli.plan.layout import Layout
+from elastic_daemon.cli.plan.layout import Goal, Layout
 from elastic_daemon.cli.plan.memory import HostMemory
 from elastic_daemon.cli.plan.recommendation import Recommendation
 from elastic_daemon.cli.plan.redundancy import GIB
@@ -36,18 +36,32 @@ def make_serve_command(args: argparse.Namespace, layout: Layout, chosen: Recomme
     return shlex.join(("elastic-daemon", "serve", args.model or "MODEL", *words))
 
 
+def find_chart_obstacle(layout: Layout, goal: Goal) -> str | None:
+    """Return why the Helm chart cannot run this deployment, if so."""
+    if layout.nodes == 1:
+        return (
+            "the chart needs an --autoscale-min-ranks of at least 2" if layout.min_ranks == 1 < layout.ranks else None
+        )
+    if layout.local_ranks:
+        return "the chart's head runs no ranks, so plan without --local-ranks"
+    if not goal.hosts:
+        return "on several nodes, the chart must survive the loss of one (surviveNodes is at least 1)"
+    if not layout.fills_nodes(layout.ranks):
+        return f"the chart needs a --data-parallel-size that fills nodes of {layout.ranks_per_host} ranks"
+    if not layout.fills_nodes(layout.min_ranks):
+        return f"the chart needs an --autoscale-min-ranks that fills nodes of {layout.ranks_per_host} ranks"
+    return None
+
+
 def make_helm_values(
     args: argparse.Namespace, layout: Layout, chosen: Recommendation, flags: Flags, host: HostMemory
-) -> dict[str, Any] | None:
-    """Return None for what the chart does not run, such as unequal nodes, or several that cannot lose one."""
+) -> dict[str, Any]:
     goal, shards = chosen.goal, layout.shards
     values: dict[str, Any] = {"model": args.model or "MODEL", "gpus": layout.ranks * shards}
     if shards > 1:
         values["tensorParallelSize"] = shards
-    if layout.nodes == 1 and (layout.min_ranks > 1 or layout.ranks == 1):
+    if layout.nodes == 1:
         flags = {"--survive-losses": goal.losses, **flags}
-    elif not goal.hosts or layout.local_ranks or math.gcd(layout.ranks, layout.min_ranks) % layout.ranks_per_host:
-        return None
     else:
         values |= {"gpusPerNode": layout.ranks_per_host * shards, "surviveNodes": goal.hosts}
     if layout.min_ranks < layout.ranks:

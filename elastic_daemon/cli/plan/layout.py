@@ -12,12 +12,15 @@ from elastic_daemon.settings.schema import MAX_RANKS
 
 @dataclass(frozen=True)
 class Layout:
-    """`shards` is the TP size. `min_ranks` is the size at which losses must still be survivable."""
+    """`shards` is the TP size. `min_ranks` is the size at which losses must still be survivable.
+
+    `worker_size` and `head_size` are the ranks that a node has room for. Without the former, one node holds any group.
+    """
 
     ranks: int
     shards: int
-    ranks_per_host: int
-    local_ranks: int
+    worker_size: int | None
+    head_size: int
     min_ranks: int
 
     @classmethod
@@ -26,14 +29,26 @@ class Layout:
         ranks, shards, local = args.data_parallel_size, args.tensor_parallel_size, args.local_ranks
         if min(ranks, shards) < 1 or max(ranks, shards) > MAX_RANKS:
             raise ConfigError(f"cannot serve on {ranks * shards} GPUs: ranks and TP size go from 1 to {MAX_RANKS}")
-        per_host = next(size for size in (args.ranks_per_host, local, ranks) if size is not None)
-        if per_host < 1 or (local or 0) < 0:
+        per_host = local if args.ranks_per_host is None else args.ranks_per_host
+        if per_host is not None and (per_host < 1 or (local or 0) < 0):
             raise ConfigError(f"--ranks-per-host: a node needs at least 1 rank, got {min(per_host, local or per_host)}")
         min_ranks = ranks if args.autoscale_min_ranks is None else args.autoscale_min_ranks
         if not 1 <= min_ranks <= ranks:
             raise ConfigError(f"--autoscale-min-ranks: expected 1 to --data-parallel-size ({ranks}), got {min_ranks}")
         on_head = local if local and args.ranks_per_host else 0
-        return cls(ranks, shards, min(per_host, ranks), min(on_head, ranks), min_ranks)
+        return cls(ranks, shards, per_host, on_head, min_ranks)
+
+    @property
+    def ranks_per_host(self) -> int:
+        return min(self.worker_size or self.ranks, self.ranks)
+
+    @property
+    def local_ranks(self) -> int:
+        return min(self.head_size, self.ranks)
+
+    def fills_nodes(self, ranks: int) -> bool:
+        """Whether a group of this size leaves no GPU of its nodes idle."""
+        return not self.worker_size or (ranks >= self.head_size and (ranks - self.head_size) % self.worker_size == 0)
 
     @property
     def largest_node(self) -> int:

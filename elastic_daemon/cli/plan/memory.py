@@ -58,12 +58,12 @@ class RankCapacity:
 
 def choose_batched_tokens(left_bytes: float, gpu_bytes: float, workload: Workload) -> int:
     """Return the user's step size, or else the largest one about which the daemon does not warn."""
-    default, workspace = _default_batched_tokens(gpu_bytes), workload.workspace
+    default, workspace = default_batched_tokens(gpu_bytes), workload.workspace
     reduced = workspace.reduce_tokens_to_fit(default, MAX_WORKSPACE_FRACTION * left_bytes) if workspace else None
     return workload.batched_tokens or max(reduced or default, workload.min_batched_tokens)
 
 
-def _default_batched_tokens(gpu_bytes: float) -> int:
+def default_batched_tokens(gpu_bytes: float) -> int:
     return next(tokens for gib, tokens in DEFAULT_BATCHED_TOKENS.items() if gpu_bytes >= gib * GIB)
 
 
@@ -75,7 +75,7 @@ def estimate_capacity(
     cache_bytes = max(0.0, left_bytes - workspace_bytes - min(RESERVED_BYTES, MAX_RESERVED_FRACTION * gpu_bytes))
     in_flight = workload.steps_in_flight * step_tokens
     requests = cache_bytes / workload.kv_cache.bytes_for(length, in_flight) if workload.kv_cache and length else None
-    is_reduced = workload.batched_tokens is None and step_tokens < _default_batched_tokens(gpu_bytes)
+    is_reduced = workload.batched_tokens is None and step_tokens < default_batched_tokens(gpu_bytes)
     return RankCapacity(step_tokens, is_reduced, workspace_bytes, cache_bytes, requests, length)
 
 

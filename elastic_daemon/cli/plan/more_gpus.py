@@ -15,14 +15,16 @@ MAX_GROWTH_FOR_CONTEXT: Final = 4
 
 @dataclass(frozen=True)
 class RanksNeeded:
-    """The smallest `--data-parallel-size` for each, with all other flags unchanged.
+    """The smallest `--data-parallel-size` for each that fills whole nodes, with all other flags unchanged.
 
-    None if the plan already has it, if the flags rule it out, or if more ranks do not help.
+    None if the plan already has it, if the flags rule it out, or if more ranks do not help. `for_node_loss` is for
+    plans with several nodes, and holds without `--survive-losses`.
     """
 
     to_fit: int | None = None
     for_fault_tolerance: int | None = None
     for_full_context: int | None = None
+    for_node_loss: int | None = None
 
 
 def find_ranks_needed(
@@ -34,12 +36,14 @@ def find_ranks_needed(
         return RanksNeeded()
 
     def search(
-        is_enough: Callable[[Recommendation], bool], limit: int = layout.ranks + MAX_FURTHER_RANKS
+        is_enough: Callable[[Recommendation], bool],
+        limit: int = layout.ranks + MAX_FURTHER_RANKS,
+        goal: Goal | None = requested,
     ) -> int | None:
-        if chosen is not None and is_enough(chosen):
+        if (current := planner.recommend(goal)) is not None and is_enough(current):
             return None
-        for ranks in range(layout.ranks + 1, min(MAX_RANKS, limit) + 1):
-            if (resized := resize(ranks)) and (larger := resized.recommend(requested)) and is_enough(larger):
+        for ranks in filter(layout.fills_nodes, range(layout.ranks + 1, min(MAX_RANKS, limit) + 1)):
+            if (resized := resize(ranks)) and (larger := resized.recommend(goal)) and is_enough(larger):
                 return ranks
         return None
 
@@ -47,8 +51,10 @@ def find_ranks_needed(
         is_as_safe = chosen is not None and larger.is_fault_tolerant >= chosen.is_fault_tolerant
         return is_as_safe and larger.capacity.max_model_len == workload.max_model_len
 
+    lacks_node_loss = chosen is not None and layout.nodes > 1 and not chosen.goal.hosts
     return RanksNeeded(
         search(lambda _: True),
         search(lambda larger: larger.is_fault_tolerant) if requested is None else None,
         search(has_full_context, MAX_GROWTH_FOR_CONTEXT * layout.ranks) if chosen and workload.kv_cache else None,
+        search(lambda larger: larger.goal.hosts > 0, goal=None) if lacks_node_loss else None,
     )

@@ -1,10 +1,13 @@
 """Chooses the deployment that `plan` recommends.
 
-In order of importance: surviving a rank, surviving a node, the model's full context, large steps, and further losses.
+In order of importance: surviving a rank, surviving a node, a context of 128K, steps of 2048 tokens, the model's full
+context, larger steps, and further losses.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
 
@@ -31,11 +34,17 @@ CONTEXT_HEADROOM: Final = 1.05
 """Requests that must fit if `plan` chooses the context. vLLM does not start with less than one, and this is an
 estimate."""
 
-MIN_STEP_TOKENS, MIN_GROUP_STEP_TOKENS = 2048, 16384
-"""Steps are halved at most until they reach one of these, for a rank or for all ranks together."""
+LONG_MODEL_LEN: Final = 131072
+"""A longer context is not worth steps below `USEFUL_STEP_TOKENS`, which slow the prefill of every request."""
+
+USEFUL_STEP_TOKENS: Final = 2048
+"""Steps are smaller only if the daemon would warn about their workspace, or for a context up to `LONG_MODEL_LEN`."""
+
+MIN_GROUP_STEP_TOKENS: Final = 16384
+"""No context is worth steps below `USEFUL_STEP_TOKENS` that have fewer tokens than this on all ranks together."""
 
 WORKSPACE_FRACTION: Final = 0.25
-"""Steps are halved while their workspace takes more of what the weights leave, or while the context does not fit."""
+"""Steps above `USEFUL_STEP_TOKENS` are halved while their workspace takes more of what the weights leave."""
 
 DOWNTIME_S_PER_KV_PERCENT: Final = 60
 """Each loss after the first must save this much downtime a year for each percent of the KV cache that it costs."""
@@ -76,14 +85,23 @@ class Planner:
         return Recommendation(goal, option, self.estimate_capacity(option))
 
     def estimate_capacity(self, option: RedundancyOption) -> RankCapacity:
-        """Take the longest context that fits, and then the largest steps. If none fits, neither does the result."""
+        """Choose the steps, and then the longest context that they allow. If none fits, neither does the result."""
+        sizes = ((length, tokens) for length in self._lengths() for tokens in self._step_sizes(option, length))
+        tokens = self._first_that_fits(option, sizes).batched_tokens
+        return self._first_that_fits(option, ((length, tokens) for length in self._lengths()))
+
+    def _first_that_fits(self, option: RedundancyOption, sizes: Iterator[tuple[int | None, int]]) -> RankCapacity:
+        """Try each context and step size. Return the last if none fits."""
         needed = CONTEXT_HEADROOM if self.may_shorten else 1
-        for length in self._lengths():
-            for tokens in self._step_sizes(option):
-                capacity = estimate_capacity(option.kv_bytes, self.gpu_bytes, self.workload, length, tokens)
-                if capacity.fits and (capacity.requests is None or capacity.requests >= needed):
-                    return capacity
+        for length, tokens in sizes:
+            capacity = estimate_capacity(option.kv_bytes, self.gpu_bytes, self.workload, length, tokens)
+            if capacity.fits and (capacity.requests is None or capacity.requests >= needed):
+                break
         return capacity
+
+    def with_steps(self, tokens: int) -> Planner:
+        """Return the planner for `--max-num-batched-tokens`."""
+        return replace(self, read_workload=lambda *layout: replace(self.read_workload(*layout), batched_tokens=tokens))
 
     def _lengths(self) -> Iterator[int | None]:
         length = self.workload.max_model_len
@@ -93,11 +111,14 @@ class Planner:
         while length and self.may_shorten and length > MIN_MODEL_LEN:
             yield (length := 2 ** ((length - 1).bit_length() - 1))
 
-    def _step_sizes(self, option: RedundancyOption) -> Iterator[int]:
+    def _step_sizes(self, option: RedundancyOption, length: int | None) -> Iterator[int]:
         workload, tokens = self.workload, choose_batched_tokens(option.kv_bytes, self.gpu_bytes, self.workload)
-        lowest = max(workload.min_batched_tokens, min(MIN_STEP_TOKENS, MIN_GROUP_STEP_TOKENS / self.layout.ranks))
-        while workload.batched_tokens is None and tokens > lowest:
-            if not workload.workspace or workload.workspace.bytes_for(tokens) <= WORKSPACE_FRACTION * option.kv_bytes:
+        lowest: float = USEFUL_STEP_TOKENS
+        if not self.may_shorten or (length or 0) <= LONG_MODEL_LEN:
+            lowest = min(lowest, MIN_GROUP_STEP_TOKENS / self.layout.ranks)
+        while workload.batched_tokens is None and tokens > max(lowest, workload.min_batched_tokens):
+            workspace_bytes = workload.workspace.bytes_for(tokens) if workload.workspace else 0
+            if tokens <= USEFUL_STEP_TOKENS or workspace_bytes <= WORKSPACE_FRACTION * option.kv_bytes:
                 yield tokens
             tokens //= 2
         yield tokens

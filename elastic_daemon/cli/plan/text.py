@@ -1,18 +1,22 @@
 """Renders a plan for the terminal: the alternatives, the recommendation, and how to start it."""
 
+import math
 import textwrap
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 import yaml
 from rich.table import Table
 from rich.text import Text
 
+from elastic_daemon.checkpoint.size.moe_workspace import MAX_WORKSPACE_FRACTION
 from elastic_daemon.cli.console import escaped_text, format_duration
 from elastic_daemon.cli.plan.autoscaling import describe_saving
 from elastic_daemon.cli.plan.launch import HEAD_ADDRESS
 from elastic_daemon.cli.plan.layout import Goal
-from elastic_daemon.cli.plan.recommendation import Recommendation
+from elastic_daemon.cli.plan.memory import default_batched_tokens
+from elastic_daemon.cli.plan.recommendation import USEFUL_MODEL_LEN, Recommendation
 from elastic_daemon.cli.plan.redundancy import GIB, RedundancyOption, RestartEstimate
 from elastic_daemon.cli.plan.report import Launch, Plan
 
@@ -37,6 +41,7 @@ def render_plan(plan: Plan) -> Iterator[Text | Table]:
     if layout.shards > 1 and plan.restart is None:
         yield Text(f"a failed GPU takes down its whole rank of {layout.shards} GPUs, so losses count ranks")
     yield _options_table(plan)
+    yield Text(f"all rows are for steps of {plan.batched_tokens:,} tokens (--max-num-batched-tokens)")
     yield Text()
     if plan.chosen is None:
         yield from _describe_failure(plan)
@@ -52,6 +57,7 @@ def render_plan(plan: Plan) -> Iterator[Text | Table]:
     yield from _describe_autoscaling(plan)
     if plan.chosen is not None and plan.launch is not None:
         yield from _describe_capacity(plan, plan.chosen)
+        yield from _describe_small_steps(plan, plan.chosen)
         yield from _describe_host_memory(plan, plan.launch)
         yield from _describe_launch(plan, plan.launch)
 
@@ -71,7 +77,8 @@ def _options_table(plan: Plan) -> Table:
     ):
         table.add_column(column, justify="right")
     for option in _select_rows(plan):
-        capacity = plan.planner.estimate_capacity(option)
+        capacity = plan.estimate_row(option)
+        misfit = "steps too large" if plan.planner.estimate_capacity(option).fits else "does not fit"
         tokens = capacity.count_tokens(plan.planner.layout.ranks)
         is_chosen = plan.chosen is not None and option.slots_per_rank == plan.chosen.option.slots_per_rank
         table.add_row(
@@ -81,7 +88,7 @@ def _options_table(plan: Plan) -> Table:
             format_gib(option.weight_bytes),
             format_gib(option.kv_bytes) if option.fits else "-",
             str(option.expert_safety),
-            "does not fit" if not capacity.fits else "unknown" if tokens is None else f"{tokens:,}",
+            misfit if not capacity.fits else "unknown" if tokens is None else f"{tokens:,}",
             f"{capacity.max_model_len:,}" if capacity.fits and tokens is not None else "-",
             format_availability(option.unavailability),
             format_duration(option.downtime_s_per_year) if option.downtime_s_per_year >= 1 else "< 1 s",
@@ -104,7 +111,9 @@ def format_availability(unavailability: float) -> str:
 
 
 def _format_ranks(plan: Plan, ranks: int) -> str:
-    return f"{ranks * plan.planner.layout.shards} GPUs (--data-parallel-size {ranks})"
+    layout = replace(plan.planner.layout, ranks=ranks)
+    nodes = f" in {layout.nodes} nodes" if layout.nodes > 1 else ""
+    return f"{ranks * layout.shards} GPUs{nodes} (--data-parallel-size {ranks})"
 
 
 def _describe_failure(plan: Plan) -> Iterator[Text]:
@@ -165,12 +174,24 @@ def _describe_node_loss(plan: Plan) -> Iterator[Text]:
         yield Text(f"{subject}: a node failure, which a GPU falling off the bus can cause, stops serving{guess}")
     elif plan.chosen is not None and plan.chosen.option.slots_per_rank < node_loss.option.slots_per_rank:
         option, left = node_loss.option, f"{format_gib(node_loss.capacity.kv_cache_bytes)} GiB for the KV cache"
-        outcome = f"leaves {left}" if node_loss.capacity.fits else "does not fit, so add nodes"
+        outcome = f"leaves {left}" if node_loss.capacity.fits else "does not fit"
         yield Text(
             f"this does not survive the loss of a node: --survive-hosts 1 needs {option.slots_per_rank} slots "
             f"and {format_gib(option.weight_bytes)} GiB of weights per GPU, which {outcome}",
             style=WARNING,
         )
+        yield Text(f"to survive the loss of a node, {_describe_way_to_node_loss(plan)}")
+
+
+def _describe_way_to_node_loss(plan: Plan) -> str:
+    planner, ranks = plan.planner, plan.ranks_needed.for_node_loss
+    if ranks is not None:
+        return f"plan with {_format_ranks(plan, ranks)}{' and without --survive-losses' if plan.requested else ''}"
+    if (node_loss := planner.size_for_node_loss()) is not None and node_loss.capacity.fits:
+        return f"plan with --survive-hosts 1{' in place of --survive-losses' if plan.requested else ''}"
+    if planner.layout.min_ranks < planner.layout.ranks:
+        return "raise --autoscale-min-ranks; without that flag, plan shows how many nodes it takes"
+    return "use GPUs with more memory, a larger --tensor-parallel-size or a more quantized checkpoint"
 
 
 def _describe_autoscaling(plan: Plan) -> Iterator[Text]:
@@ -213,9 +234,29 @@ def _describe_capacity(plan: Plan, chosen: Recommendation) -> Iterator[Text]:
         yield Text("as in vLLM's log, these count each request at its peak during prefill, so more fit while decoding")
     if capacity.max_model_len != workload.max_model_len:
         way = f"; it does with {_format_ranks(plan, needed)}" if needed else ""
-        yield Text(f"a request of the model's {workload.max_model_len:,} tokens does not fit on a rank{way}")
+        yield Text(
+            f"a request of the model's {workload.max_model_len:,} tokens does not fit on a rank at this step size{way}"
+        )
         if workload.has_16_bit_kv:
             yield Text("--kv-cache-dtype fp8 allows a longer context, at some cost in accuracy")
+
+
+def _describe_small_steps(plan: Plan, chosen: Recommendation) -> Iterator[Text]:
+    if (larger := plan.estimate_larger_steps()) is None:
+        return
+    tokens, default = plan.batched_tokens, default_batched_tokens(plan.planner.gpu_bytes)
+    prompt = min(chosen.capacity.max_model_len or USEFUL_MODEL_LEN, USEFUL_MODEL_LEN)
+    yield Text(
+        f"prefill is slower than with vLLM's default of {default:,} tokens per step: a prompt of {prompt:,} tokens "
+        f"takes {math.ceil(prompt / tokens)} steps instead of {math.ceil(prompt / default)}"
+    )
+    outcome = f"leaves {format_gib(larger.kv_cache_bytes)} GiB of KV cache on each GPU"
+    if larger.requests is not None:
+        outcome += f" and a context of {larger.max_model_len:,} tokens"
+    if larger.workspace_bytes > MAX_WORKSPACE_FRACTION * chosen.option.kv_bytes:
+        outcome += "; the daemon warns about so large a workspace"
+    flag = f"--max-num-batched-tokens {larger.batched_tokens}"
+    yield Text(f"with the same redundancy, {flag} {outcome if larger.fits else 'does not fit'}")
 
 
 def _describe_host_memory(plan: Plan, launch: Launch) -> Iterator[Text]:
@@ -251,3 +292,7 @@ def _describe_launch(plan: Plan, launch: Launch) -> Iterator[Text]:
         yield Text("or with these Helm values:", style="bold")
         values = yaml.safe_dump(launch.helm_values, default_flow_style=None, sort_keys=False, width=1000)
         yield Text(textwrap.indent(values.rstrip(), "  "))
+    else:
+        yield Text(f"no Helm values: {launch.no_helm_values_reason}", style="bold")
+        if has_workers and plan.chosen is not None and not plan.chosen.goal.hosts:
+            yield Text(f"for the chart, {_describe_way_to_node_loss(plan)}")

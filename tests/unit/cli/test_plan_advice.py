@@ -6,6 +6,8 @@ from itertools import pairwise
 
 import pytest
 
+from elastic_daemon.checkpoint.size.moe_workspace import MAX_WORKSPACE_FRACTION
+from elastic_daemon.cli.plan.memory import default_batched_tokens
 from elastic_daemon.cli.plan.report import to_json
 from elastic_daemon.errors import ConfigError
 from tests.contract.models.published_models import DEEPSEEK_V3, MODELS, PublishedModel
@@ -47,6 +49,38 @@ def check_text_agrees(plan, body):
         assert f"(--data-parallel-size {ranks})" in advice
 
 
+def check_rows_are_comparable(plan, body):
+    (steps,) = {row["max_num_batched_tokens"] for row in body["options"]}
+    assert f"steps of {steps:,} tokens" in plan_text(plan)
+    for fewer, more in pairwise(body["options"]):
+        assert more["kv_cache_tokens"] <= fewer["kv_cache_tokens"] and more["max_model_len"] <= fewer["max_model_len"]
+    if plan.chosen:
+        row = plan.estimate_row(plan.chosen.option)
+        assert (row.batched_tokens, row.max_model_len) == (steps, body["max_model_len"])
+
+
+def check_small_steps_are_explained(plan, body, plan_with):
+    steps, larger = value_of("--max-num-batched-tokens", body), body["larger_steps"]
+    assert ("prefill is slower" in plan_text(plan)) == (steps < default_batched_tokens(plan.planner.gpu_bytes))
+    if steps < 2048 and body["max_model_len"] > 131072:
+        would_warn = 2 * body["workspace_bytes"] > MAX_WORKSPACE_FRACTION * plan.chosen.option.kv_bytes
+        doubled = plan.planner.with_steps(2 * steps).estimate_capacity(plan.chosen.option)
+        assert would_warn or doubled.max_model_len < 131072
+    if larger:
+        flag = f"--max-num-batched-tokens {larger['max_num_batched_tokens']}"
+        assert larger["max_num_batched_tokens"] > steps and flag in plan_text(plan)
+        assert larger.items() <= plan_with(f"{flag} --survive-losses {body['recommended_survive_losses']}").items()
+
+
+def check_missing_helm_values_are_explained(plan, body):
+    reason, nodes = body["no_helm_values_reason"], plan.planner.layout.nodes
+    assert bool(reason) == (body["helm_values"] is None)
+    assert not reason or reason in plan_text(plan)
+    if nodes > 1 and not body["recommended_survive_hosts"]:
+        assert "surviveNodes" in reason
+        assert f"{body['ranks_needed']['for_node_loss'] // 8} nodes" in plan_text(plan).partition(reason)[2]
+
+
 def level(body):
     return bool(body["serve_command"]) + bool(body["fault_tolerant"]) + bool(body["recommended_survive_hosts"])
 
@@ -56,10 +90,10 @@ def free_bytes(body):
 
 
 def check_more_ranks_are_no_worse(fewer, more):
-    """Only a higher level may cost context, and only smaller weights may cost a loss beyond the first."""
+    """Only a higher level may cost context up to 128K, and only smaller weights may cost a loss beyond the first."""
     assert level(more) >= level(fewer)
     if level(more) == level(fewer) > 0:
-        assert more["max_model_len"] >= fewer["max_model_len"]
+        assert more["max_model_len"] >= min(fewer["max_model_len"], 131072)
         is_as_safe = more["recommended_survive_losses"] >= fewer["recommended_survive_losses"]
         assert is_as_safe or free_bytes(more) > free_bytes(fewer)
 
@@ -73,18 +107,28 @@ def check_more_ranks_are_no_worse(fewer, more):
 def test_advice_holds_at_every_size(model, name, memory, nodes):
     directory, bodies = model(name), {}
     for ranks in GROUP_SIZES:
-        plan = plan_for(directory, f"-dp {ranks} --gpu-memory {memory} {nodes}")
+        flags = f"-dp {ranks} --gpu-memory {memory} {nodes}"
+        plan = plan_for(directory, flags)
         bodies[ranks] = body = to_json(plan)
         check_text_agrees(plan, body)
+        check_rows_are_comparable(plan, body)
         if plan.chosen:
             check_context_fits(plan, body)
+            check_small_steps_are_explained(
+                plan, body, lambda more, flags=flags: plan_json(directory, f"{flags} {more}")
+            )
+            check_missing_helm_values_are_explained(plan, body)
     for fewer, more in pairwise(bodies.values()):
         check_more_ranks_are_no_worse(fewer, more)
-    fitting, tolerant = (min(ranks for ranks, body in bodies.items() if level(body) >= least) for least in (1, 2))
-    for ranks, body in bodies.items():
+    whole = [ranks for ranks in bodies if not nodes or ranks % 8 == 0]
+    for body in bodies.values():
         needed = body["ranks_needed"]
-        assert needed["to_fit"] == (fitting if ranks < fitting else None)
-        assert needed["for_fault_tolerance"] == (tolerant if ranks < tolerant else None)
+        assert not nodes or all(size % 8 == 0 for size in filter(None, needed.values()))
+        for key, least in ("to_fit", 1), ("for_fault_tolerance", 2):
+            assert needed[key] == (min(n for n in whole if level(bodies[n]) >= least) if level(body) < least else None)
+        if size := needed["for_node_loss"]:
+            assert size == min(n for n in whole if level(bodies[n]) == 3)
+            assert bodies[size]["helm_values"]["surviveNodes"] == 1
         if (full := needed["for_full_context"]) in bodies:
             assert bodies[full]["max_model_len"] == plan.traits.max_model_len
 
@@ -93,6 +137,35 @@ def test_model_without_room_for_a_loss_is_told_how_many_gpus_have_it(model):
     plan = plan_json(model(GLM), NODE)
     assert (plan["fault_tolerant"], plan["ranks_needed"]["for_fault_tolerance"]) == (False, 9)
     assert plan_json(model(GLM), "-dp 9 --gpu-memory 141")["fault_tolerant"]
+
+
+def test_steps_are_not_cut_to_enlarge_the_kv_cache(model):
+    """The daemon would warn about steps of 2048, so they are only offered."""
+    plan = plan_json(model("deepseek-ai/DeepSeek-V3.2"), "-dp 32 --ranks-per-host 8 --gpu-memory 80")
+    sizes = [(one["max_num_batched_tokens"], one["max_model_len"]) for one in (plan, plan["larger_steps"])]
+    assert sizes == [(1024, 163840), (2048, 131072)]
+
+
+@pytest.mark.parametrize(
+    ("flags", "advice"),
+    [
+        ("-dp 16 --gpu-memory 80", "24 GPUs in 3 nodes"),
+        ("-dp 16 --gpu-memory 80 --survive-losses 1", "24) and without --survive-losses"),
+        ("-dp 16 --gpu-memory 141 --survive-losses 8", "--survive-hosts 1"),
+        ("-dp 20 --gpu-memory 141", "--data-parallel-size"),
+        ("-dp 24 --gpu-memory 141 --local-ranks 8", "--local-ranks"),
+        ("-dp 24 --gpu-memory 141 --autoscale-min-ranks 20", "--autoscale-min-ranks"),
+        ("-dp 24 --gpu-memory 80 --autoscale-min-ranks 16", "--autoscale-min-ranks"),
+    ],
+)
+def test_plan_says_what_the_chart_needs(model, flags, advice):
+    plan = plan_for(model("deepseek-ai/DeepSeek-V3"), f"--ranks-per-host 8 {flags}")
+    assert advice in plan_text(plan).partition("no Helm values")[2]
+
+
+def test_advised_size_fills_the_workers_beside_a_smaller_head(model):
+    plan = plan_json(model(GLM), "-dp 3 --local-ranks 2 --ranks-per-host 8 --gpu-memory 141")
+    assert plan["ranks_needed"]["to_fit"] == 10
 
 
 def test_no_size_is_suggested_that_serve_refuses(model):
