@@ -32,7 +32,7 @@ declare -A PARALLELISM=(
   [e2e]="-n 2 --dist loadfile"
   [chaos]="-n 2 --dist loadfile"
   [gpu]=""
-  [simulated_cuda]="-n 2 --dist loadfile"
+  [simulated_cuda]=""
 )
 
 suite=fast with_checks="" ci_only="" keep_going=""

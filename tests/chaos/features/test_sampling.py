@@ -14,6 +14,8 @@ import pytest
 
 from elastic_daemon.cli.drill.load import make_prompts, make_sampling_prompts
 from elastic_daemon.cli.drill.sampling import GREEDY, PENALISED, Sampling, constrained_sampling, seeded_sampling
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.rank.installed import has
 from tests.e2e.cluster import Cluster, Stream, Trigger, assert_same, run_streams, stream
 
 pytestmark = pytest.mark.chaos
@@ -47,7 +49,7 @@ def kinds(number: int) -> list[tuple[Sampling, str]]:
     ]
 
 
-RANKS = 4
+RANKS = 2 if has(V0_36) else 4  # with 0.36, only one test runs, and its kernels are interpreted
 STREAMS = [one for number in range(RANKS) for one in kinds(number)]
 """The numbers of kinds and of ranks are coprime, so round-robin gives each rank one stream of each kind."""
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
+from tests.contract.models.published_models import MODELS
 from tests.e2e.cluster import Cluster
 from tests.support.documented_commands import DEPLOYMENT_COMMANDS, FOLLOW_COMMANDS, WATCHDOG_COMMANDS
 from tests.support.documents import DOCS, ROOT
@@ -87,6 +88,10 @@ def test_command_succeeds(number: int, deployment: Cluster, shell: Shell) -> Non
     line = DEPLOYMENT_COMMANDS[number]
     if line.startswith(("curl", "openssl")):
         require(line.split()[0])
+    if " plan ./model " in line:  # tiny-moe has too few heads and too short a context for these layouts
+        line = line.replace(
+            "./model", str(MODELS["Qwen/Qwen3-Coder-480B-A35B-Instruct-FP8"].write(shell.home / "large"))
+        )
     result = subprocess.run(
         ["bash", "-o", "pipefail", "-c", shell.localize(line)],
         cwd=shell.home,

@@ -37,6 +37,7 @@ class FakeControlPlane:
         self.released: list[str] = []
         self.stored: list[int] = []
         self.auto_reply = True
+        self.adapters = None
         self.operations = OperationTracker(self.dispatch)
         self._policy = policy
         self.now = 0.0
