@@ -11,21 +11,16 @@ from elastic_daemon.checkpoint.size.compressed_kv_cache import is_compressed
 from elastic_daemon.checkpoint.size.tp_sizes import TextConfig, find_undivided_heads
 from elastic_daemon.checkpoint.size.traits import ModelTraits
 from elastic_daemon.cli.plan.arguments import KV_VALUE_BYTES
-
-TESTED_QUANT_FORMATS: Final = frozenset(
-    {"auto_awq", "auto_gptq", "compressed-tensors", "deepseek_v4_fp8", "fp8", "gpt_oss_mxfp4", "modelopt_fp4", "mxfp4"}
+from elastic_daemon.settings.tested_models import (
+    TESTED_ARCHS,
+    TESTED_GPU_ARCHS,
+    TESTED_MULTIMODAL_ARCHS,
+    TESTED_QUANT_FORMATS,
+    TESTED_SINGLE_RANK_GPU_ARCHS,
+    TESTED_TRANSFORMERS_ARCHS,
 )
-TESTED_TP_ARCHS: Final = frozenset({
-    "AfmoeForCausalLM", "Cohere2MoeForCausalLM", "DeepseekV3ForCausalLM", "Dots1ForCausalLM", "Ernie4_5_MoeForCausalLM",
-    "ExaoneMoeForCausalLM", "Gemma4ForCausalLM", "Gemma4ForConditionalGeneration", "Glm4MoeForCausalLM",
-    "Glm4MoeLiteForCausalLM", "Glm4vMoeForConditionalGeneration", "GptOssForCausalLM", "GraniteMoeForCausalLM",
-    "GraniteMoeHybridForCausalLM", "HYV3ForCausalLM", "Lfm2MoeForCausalLM", "Llama4ForCausalLM",
-    "Llama4ForConditionalGeneration", "MiMoV2FlashForCausalLM", "MiniMaxM2ForCausalLM", "MixtralForCausalLM",
-    "OlmoeForCausalLM", "Qwen2MoeForCausalLM", "Qwen3MoeForCausalLM", "Qwen3NextForCausalLM",
-    "Qwen3OmniMoeForConditionalGeneration", "Qwen3VLMoeForConditionalGeneration", "Qwen3_5MoeForConditionalGeneration",
-    "SolarOpenForCausalLM", "Step3p5ForCausalLM",
-})  # fmt: skip
-TESTED_SINGLE_RANK_TP_ARCHS: Final = frozenset({"DeepseekV4ForCausalLM", "GlmMoeDsaForCausalLM"})
+
+TESTED_TP_ARCHS: Final = TESTED_ARCHS | TESTED_MULTIMODAL_ARCHS | TESTED_TRANSFORMERS_ARCHS | TESTED_GPU_ARCHS
 REMOVED_ARCHS: Final = frozenset({"JambaForCausalLM"})
 
 
@@ -52,7 +47,7 @@ def _find_untested(traits: ModelTraits, ranks: int, shards: int) -> str | None:
     name, method = traits.architecture, traits.quantization
     if method and method not in TESTED_QUANT_FORMATS:
         return f"the weight format {method} is not tested on GPUs; use another checkpoint, or add --experimental"
-    works_alone = name in TESTED_SINGLE_RANK_TP_ARCHS
+    works_alone = name in TESTED_SINGLE_RANK_GPU_ARCHS
     if shards > 1 and name and not (name in TESTED_TP_ARCHS or (works_alone and ranks == 1)):
         where = " on several ranks" if works_alone else ""
         fix = f"use --data-parallel-size {ranks * shards} without it, or add --experimental"

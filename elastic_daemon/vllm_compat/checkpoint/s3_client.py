@@ -19,7 +19,7 @@ MODEL_DIRECTORIES: Final = ("", "additional_chat_templates/")
 
 DEFAULT_CONCURRENCY: Final = 16
 DOWNLOAD_REQUEST_ATTEMPTS: Final = 8
-"""For each part of 8 MiB. With boto3's backoff, a download continues after an outage of about a minute."""
+"""For each part of 8 MiB. boto3 waits for a random time below 1, 2, 4, ... seconds between them."""
 CHANGED_MESSAGE: Final = "its objects changed during the download; start again when the upload is complete"
 CREDENTIALS_HINT: Final = "check the credentials, and that they allow s3:ListBucket and s3:GetObject"
 

@@ -56,6 +56,7 @@ from elastic_daemon.controller.placement import PlacementError, evenly_shared, s
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.model_location import check_model_location
 from elastic_daemon.settings.resolve import to_flag
+from elastic_daemon.settings.tested_models import TESTED_QUANT_FORMATS
 from elastic_daemon.settings.vllm_flags import (
     REASON_DAEMON_FLAG,
     find_ignored_flags,
@@ -88,11 +89,6 @@ from elastic_daemon.vllm_compat.lora import load_lora_adapters
 log = structlog.get_logger(__name__)
 
 AUTO_MAX_MODEL_LEN = -1
-
-TESTED_QUANT_FORMATS = frozenset(
-    {"auto_awq", "auto_gptq", "compressed-tensors", "deepseek_v4_fp8", "fp8", "gpt_oss_mxfp4", "modelopt_fp4", "mxfp4"}
-)
-"""The quantization methods whose experts have been moved on a GPU."""
 
 STATEFUL_LAYER_TYPES = frozenset({"conv", "hybrid", "hybrid_sliding", "linear_attention", "mamba"})
 """The transformers layer types that keep per-sequence state besides keys and values."""

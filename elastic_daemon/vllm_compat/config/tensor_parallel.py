@@ -6,55 +6,17 @@ from vllm.config import ModelConfig, PassConfig, VllmConfig
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.tested_models import (
+    TESTED_ARCHS,
+    TESTED_GPU_ARCHS,
+    TESTED_MULTIMODAL_ARCHS,
+    TESTED_SINGLE_RANK_GPU_ARCHS,
+    TESTED_TRANSFORMERS_ARCHS,
+)
 from elastic_daemon.vllm_compat.config.flag_warnings import require_experimental, warn_replaced
 
-TESTED_ARCHS = frozenset(
-    {
-        "AfmoeForCausalLM",
-        "Cohere2MoeForCausalLM",
-        "DeepseekV3ForCausalLM",
-        "Ernie4_5_MoeForCausalLM",
-        "ExaoneMoeForCausalLM",
-        "Gemma4ForCausalLM",
-        "Glm4MoeForCausalLM",
-        "Glm4MoeLiteForCausalLM",
-        "GptOssForCausalLM",
-        "GraniteMoeForCausalLM",
-        "GraniteMoeHybridForCausalLM",
-        "HYV3ForCausalLM",
-        "Lfm2MoeForCausalLM",
-        "Llama4ForCausalLM",
-        "MiMoV2FlashForCausalLM",
-        "MixtralForCausalLM",
-        "OlmoeForCausalLM",
-        "Qwen2MoeForCausalLM",
-        "Qwen3MoeForCausalLM",
-        "Qwen3NextForCausalLM",
-        "Step3p5ForCausalLM",
-    }
-)
-"""`tests/contract/rank/tensor_parallel/test_tp_ranks.py` checks that these give the same output as with TP 1."""
-TESTED_MULTIMODAL_ARCHS = frozenset(
-    {
-        "Gemma4ForConditionalGeneration",
-        "Glm4vMoeForConditionalGeneration",
-        "Llama4ForConditionalGeneration",
-        "Qwen3OmniMoeForConditionalGeneration",
-        "Qwen3VLMoeForConditionalGeneration",
-        "Qwen3_5MoeForConditionalGeneration",
-    }
-)
-"""Checked by `tests/chaos/features/test_multimodal.py`."""
 ARCH_ALIASES = {"Qwen3OmniMoeThinkerForConditionalGeneration": "Qwen3OmniMoeForConditionalGeneration"}
 """The names in vLLM 0.36."""
-TESTED_TRANSFORMERS_ARCHS = frozenset(
-    {"Dots1ForCausalLM", "OlmoeForCausalLM", "Qwen2MoeForCausalLM", "SolarOpenForCausalLM"}
-)
-"""Checked on the transformers backend, which some vLLM versions use for them."""
-TESTED_GPU_ARCHS = frozenset({"MiniMaxM2ForCausalLM"})
-"""These do not run on CPU. Checked by `tests/gpu/test_sharded_families.py`."""
-TESTED_SINGLE_RANK_GPU_ARCHS = frozenset({"DeepseekV4ForCausalLM", "GlmMoeDsaForCausalLM"})
-"""Checked with a single rank in `tests/gpu`. With several ranks, vLLM splits their tokens differently."""
 
 
 def adjust_tp_args(args: Namespace, device: str) -> None:

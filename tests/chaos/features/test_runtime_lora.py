@@ -209,6 +209,15 @@ def test_whole_response_behind_a_gateway_keeps_its_unloaded_adapter(shared, clus
     assert response.result().json()["choices"][0]["token_ids"][:TOKENS] == versions[0].tokens[0]
 
 
+def test_adapter_whose_only_copy_is_deleted_is_unloaded_and_can_be_loaded_again(cluster, versions, tmp_path):
+    load(cluster, "sql", versions[0], tmp_path)
+    (cluster.runtime_dir / "adapters" / cluster.events("adapter_loaded")[-1]["digest"]).unlink()
+    cluster.wait_for(lambda: "sql" not in list_adapters(cluster))
+    assert "sql" in [event["adapter"] for event in cluster.events("adapter_lost")]
+    load(cluster, "sql", versions[0], tmp_path)
+    assert_serves(cluster, "sql", versions[0])
+
+
 def test_unused_versions_are_deleted(cluster, versions, tmp_path):
     load(cluster, "sql", versions[0], tmp_path)
     for name in list_adapters(cluster):

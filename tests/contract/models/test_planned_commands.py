@@ -9,10 +9,8 @@ import pytest
 from vllm.config import CUDAGraphMode
 from vllm.transformers_utils.config import get_config, get_hf_text_config
 
-from elastic_daemon.cli.plan import refusals
 from elastic_daemon.controller.placement import evenly_shared, survivable_losses
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.config import accept_or_refuse, tensor_parallel
 from elastic_daemon.vllm_compat.config.accept_or_refuse import _validate_flags, resolve_expert_slots
 from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 from elastic_daemon.vllm_compat.config.tensor_parallel import check_tp_config
@@ -21,18 +19,6 @@ from tests.contract.models.published_models import MODELS
 from tests.support.plans import DISTINCT_MODELS, LAYOUTS, plan_json
 
 pytestmark = pytest.mark.contract
-
-
-def test_plan_knows_what_the_daemon_has_tested():
-    """`plan` has its own lists, because it runs without vLLM."""
-    assert refusals.TESTED_QUANT_FORMATS == accept_or_refuse.TESTED_QUANT_FORMATS
-    assert refusals.TESTED_SINGLE_RANK_TP_ARCHS == tensor_parallel.TESTED_SINGLE_RANK_GPU_ARCHS
-    assert refusals.TESTED_TP_ARCHS == (
-        tensor_parallel.TESTED_ARCHS
-        | tensor_parallel.TESTED_MULTIMODAL_ARCHS
-        | tensor_parallel.TESTED_TRANSFORMERS_ARCHS
-        | tensor_parallel.TESTED_GPU_ARCHS
-    )
 
 
 def gpu_config(architecture, shards):
