@@ -38,6 +38,7 @@ from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.cli.drill.sampling import make_samplings
 from elastic_daemon.errors import DaemonUnreachable, ElasticError
 from elastic_daemon.settings.environment import admin_key_header
+from elastic_daemon.settings.schema import GPU_RANK_START_TIMEOUT_S
 from watchdog.errors import NotRunning, WatchdogError
 from watchdog.simulator import Simulator, SimulatorError
 from watchdog.status import read_status
@@ -72,7 +73,7 @@ async def run_with_daemon(
     log_progress(name)
     try:
         with ProgressDisplay(make_console(stderr=True)) as display:
-            async with start_daemon(ranks, display, flags) as daemon:
+            async with start_daemon(ranks, display, flags, ready_timeout=GPU_RANK_START_TIMEOUT_S) as daemon:
                 daemon.keep_log = True
                 await body(daemon)
                 assert daemon.log is not None
@@ -339,9 +340,9 @@ class DaemonUnderLoad:
         raise ElasticError(f"the watchdog is not ready after {WATCHDOG_TIMEOUT_S:g} s: {state}")
 
 
-async def wait_until_serving(daemon: DaemonHandle, ranks: int) -> None:
-    """Wait until exactly `ranks` ranks are active. Raise ElasticError after `CHANGE_TIMEOUT_S`."""
-    deadline = time.monotonic() + CHANGE_TIMEOUT_S
+async def wait_until_serving(daemon: DaemonHandle, ranks: int, timeout_s: float = CHANGE_TIMEOUT_S) -> None:
+    """Wait until exactly `ranks` ranks are active. Raise ElasticError after `timeout_s`."""
+    deadline = time.monotonic() + timeout_s
     while True:
         try:
             health = await daemon.health()
@@ -351,5 +352,5 @@ async def wait_until_serving(daemon: DaemonHandle, ranks: int) -> None:
         except DaemonUnreachable as error:
             state = str(error)
         if time.monotonic() > deadline:
-            raise ElasticError(f"the group does not have {ranks} active ranks after {CHANGE_TIMEOUT_S:g} s: {state}")
+            raise ElasticError(f"the group does not have {ranks} active ranks after {timeout_s:g} s: {state}")
         await asyncio.sleep(POLL_INTERVAL_S)

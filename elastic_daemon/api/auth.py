@@ -20,7 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from elastic_daemon.api.error_responses import error_response
 from elastic_daemon.api.listeners import is_loopback
 from elastic_daemon.api.local_caller import find_caller_objection
-from elastic_daemon.api.paths import RESTRICTED_PATHS, is_control_path, is_dashboard_path, needs_admin
+from elastic_daemon.api.paths import PROBE_PATHS, RESTRICTED_PATHS, is_control_path, is_dashboard_path, needs_admin
 from elastic_daemon.settings.schema import Settings
 
 UNAUTHENTICATED_PATHS = frozenset({"/livez", "/readyz", "/metrics"})
@@ -61,7 +61,7 @@ class AuthRules:
         return tuple(_digest(key) for key in (*self.keys, self.admin_key) if key is not None)
 
     def check(self, method: str, path: str, headers: Headers) -> AuthFailure | None:
-        """Return why a request's headers are rejected, or None. For admin routes, `check_caller` must pass too."""
+        """Return why a request's headers are rejected, or None. `check_caller` must pass too."""
         if needs_admin(method, path):
             failure = self._check_admin_key(headers.get("authorization"))
             return failure or self._check_browser_headers(headers, has_body=path not in RESTRICTED_PATHS)
@@ -79,14 +79,22 @@ class AuthRules:
             return None
         if self._may_be_rebound(headers):
             return AuthFailure(403, REBINDING_REASON)
-        if is_control_path(path) and not self.loopback and not is_dashboard_path(path):
-            return AuthFailure(403, "this route requires an API key on a non-loopback address. Start with --api-key")
         return None
 
     async def check_caller(self, scope: Scope) -> AuthFailure | None:
-        """Without an admin key, reserve admin routes for those who could also signal the daemon's processes."""
-        if self.admin_key is None and (objection := await find_caller_objection(scope)) is not None:
-            return AuthFailure(403, f"this route requires an admin key, because {objection}. {ADMIN_HINT}")
+        """Where no key guards a control route, reserve it for those who could also signal the daemon's processes.
+
+        Routes that only read are open on a loopback address.
+        """
+        path = scope["path"]
+        if needs_admin(scope.get("method", "GET"), path):
+            is_open, key, hint = self.admin_key is not None, "an admin key", ADMIN_HINT
+        else:
+            is_public = path in PROBE_PATHS or not is_control_path(path) or is_dashboard_path(path)
+            is_open = is_public or self.loopback or self.has_key(get_authorization(Headers(scope=scope)))
+            key, hint = "an API key", "Start with --api-key"
+        if not is_open and (objection := await find_caller_objection(scope)) is not None:
+            return AuthFailure(403, f"this route requires {key}, because {objection}. {hint}")
         return None
 
     def may_read_state(self, headers: Headers) -> bool:
@@ -107,8 +115,6 @@ class AuthRules:
             if self.has_key(authorization):
                 return AuthFailure(403, "this route requires the admin key, not an API key")
             return AuthFailure(401, "the admin key is required")
-        if not self.loopback:
-            return AuthFailure(403, f"control routes require an admin key on a non-loopback address. {ADMIN_HINT}")
         if self.keys and not self.has_key(authorization):  # necessary, but not sufficient: see `check_caller`
             return AuthFailure(401, "a valid API key is required")
         return None
@@ -199,10 +205,7 @@ class AuthMiddleware:
             return await self._app(scope, receive, send)
         headers = Headers(scope=scope)
         method, path = scope.get("method", "GET"), scope["path"]
-        failure = rules.check(method, path, headers)
-        if failure is None and needs_admin(method, path):
-            failure = await rules.check_caller(scope)
-        if failure is not None:
+        if (failure := rules.check(method, path, headers) or await rules.check_caller(scope)) is not None:
             status, reason = failure
             type_ = "AuthenticationError" if status in (401, 403) else "BadRequestError"
             response = error_response(status, type_, reason, **(AUTH_CHALLENGE if status == 401 else {}))

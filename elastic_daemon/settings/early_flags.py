@@ -9,8 +9,15 @@ import contextlib
 from collections.abc import Collection, Sequence
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.resolve import CONFIG_FLAG, Layer, extract_vllm_table, reject_joined_flags, table_to_flags
-from elastic_daemon.settings.vllm_flags import flag_arity
+from elastic_daemon.settings.resolve import (
+    CONFIG_FLAG,
+    Layer,
+    extract_vllm_table,
+    reject_joined_flags,
+    table_to_flags,
+    to_flag,
+)
+from elastic_daemon.settings.vllm_flags import SETTING_FLAGS, SHORT_FLAGS, flag_arity
 from watchdog.system.text_files import expand_user_path, read_text
 
 NOT_ABBREVIATIONS = ("--", "--data-parallel-size")
@@ -34,6 +41,36 @@ def peek_flag(argv: Sequence[str], *names: str) -> str | None:
     except argparse.ArgumentError:
         return None
     return value
+
+
+def peek_tp_size(argv: Sequence[str]) -> int:
+    value = peek_flag(argv, "--tensor-parallel-size", "-tp") or ""
+    return max(int(value), 1) if value.isdecimal() else 1  # vLLM reports an invalid value
+
+
+def peek_setting_flags(argv: Sequence[str]) -> dict[str, str | bool]:
+    """Return the values of the `SETTING_FLAGS` in `argv`, by flag name. vLLM reports a malformed one."""
+    parser = argparse.ArgumentParser(
+        add_help=False, allow_abbrev=False, exit_on_error=False, argument_default=argparse.SUPPRESS
+    )
+    for flag in map(to_flag, SETTING_FLAGS):
+        short = [name for name, full in SHORT_FLAGS.items() if full == flag]
+        parser.add_argument(flag, *short, action="store" if flag_arity(flag)[0] else argparse.BooleanOptionalAction)
+    try:
+        return vars(preparse_flags(parser, argv)[0])
+    except argparse.ArgumentError:
+        return {}
+
+
+def select_devices(device_ids: str, visible: str | None) -> str:
+    """Return the CUDA_VISIBLE_DEVICES that vLLM's `--device-ids` means. Its numbers index into `visible`, if set."""
+    ids = [entry.strip() for entry in device_ids.split(",")]
+    if "" in ids or len(set(ids)) < len(ids):
+        raise ConfigError(f"--device-ids {device_ids}: expected different GPU numbers or UUIDs, separated by commas")
+    try:
+        return ",".join(visible.split(",")[int(entry)] if visible and entry.isdecimal() else entry for entry in ids)
+    except IndexError:
+        raise ConfigError(f"--device-ids {device_ids}: CUDA_VISIBLE_DEVICES={visible} has too few GPUs") from None
 
 
 def partition_flags(argv: Sequence[str], names: Collection[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:

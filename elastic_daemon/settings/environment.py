@@ -62,7 +62,7 @@ VLLM_SERVER_ENV_VARS = (
     VllmEnvVar("VLLM_ELASTIC_EP_SCALE_UP_LAUNCH", EnvVarEffect.REFUSED, "use `elastic-daemon scale`"),
     VllmEnvVar("VLLM_ELASTIC_EP_DRAIN_REQUESTS", EnvVarEffect.IGNORED, "scaling loses no request"),
     VllmEnvVar("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH", EnvVarEffect.IGNORED, "the front end outlives ranks"),
-    VllmEnvVar("VLLM_ENGINE_READY_TIMEOUT_S", EnvVarEffect.IGNORED, "use the setting `start_timeout`"),
+    VllmEnvVar("VLLM_ENGINE_READY_TIMEOUT_S", EnvVarEffect.SETTING, "seconds for a start", "start_timeout"),
     VllmEnvVar("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", EnvVarEffect.IGNORED, "the watchdog detects hung steps"),
     VllmEnvVar("VLLM_WORKER_MULTIPROC_METHOD", EnvVarEffect.IGNORED, "ranks are forked from the zygote"),
     VllmEnvVar("VLLM_DISABLE_REQUEST_ID_RANDOMIZATION", EnvVarEffect.IGNORED, "internal request ids are always unique"),

@@ -27,6 +27,9 @@ BUNDLED_FLAGS = ("--dtype", "float32", "--kv-cache-memory-bytes", str(64 << 20))
 BUNDLED_SURVIVE_LOSSES = 2
 GATEWAY_SHUTDOWN_TIMEOUT_S = 600.0
 
+GPU_RANK_START_TIMEOUT_S = 1800.0
+"""A first start compiles and tunes kernels, partly in NVRTC and the driver, which report no progress."""
+
 MAX_RANKS = 1024
 
 MIN_KV_POOL_GIB, MAX_KV_POOL_GIB = 0.001, 1 << 20
@@ -206,7 +209,9 @@ class Settings(BaseModel):
     )
     runtime_lora: bool = Field(False, description="let admins load and unload LoRA adapters while serving")
     hold_timeout: float = _reloadable(60.0, ge=0, description="seconds to hold requests while nothing is served")
-    start_timeout: float = _reloadable(300.0, gt=0, description="seconds that a starting rank may make no progress")
+    start_timeout: float = _reloadable(
+        300.0, gt=0, description="seconds that a start may make no progress; 1800 for a rank on GPUs"
+    )
     shutdown_timeout: float = _reloadable(
         5.0, ge=0, description="seconds for requests to finish at shutdown; 600 with gateway_key"
     )
@@ -560,6 +565,11 @@ class Settings(BaseModel):
         """The scaling limit. By default it is the initial size plus the capacity of spare simulated GPUs."""
         spare = self.spare_gpus * self.ranks_per_gpu if self.device is Device.CPU else 0
         return self.max_ranks or self.data_parallel_size + spare
+
+    @property
+    def rank_start_timeout(self) -> float:
+        is_default = "start_timeout" not in self.model_fields_set
+        return GPU_RANK_START_TIMEOUT_S if is_default and self.device is Device.CUDA else self.start_timeout
 
     @property
     def effective_min_ranks(self) -> int:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.early_flags import partition_flags, peek_flag
+from elastic_daemon.settings.early_flags import partition_flags, peek_flag, peek_setting_flags, peek_tp_size
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS, env_conflict_hint, settings_from_vllm_env
 from elastic_daemon.settings.key_file import read_gateway_key, read_key_file
 from elastic_daemon.settings.resolve import (
@@ -38,7 +38,7 @@ from elastic_daemon.settings.schema import (
     Settings,
 )
 from elastic_daemon.settings.tls import TlsError
-from elastic_daemon.settings.vllm_flags import extract_security_flags
+from elastic_daemon.settings.vllm_flags import SETTING_FLAGS, extract_security_flags
 from watchdog.system.text_files import expand_user_path, read_text
 
 GPU_DEVICE_FILE: Final = re.compile(r"nvidia\d+")
@@ -93,6 +93,10 @@ class SettingsSources:
         name = self.flags.get("config") or strip_quotes(self.environ.get(CONFIG_ENV_VAR, ""))
         return expand_user_path(str(name)) if name else None
 
+    @property
+    def names_model(self) -> bool:
+        return "model" in _resolve_layers(self._layers())
+
     def load_partial(self, *names: str) -> LoadedSettings:
         """Validate only `names`, for use while other settings are still being derived. Raises ConfigError."""
         given = _resolve_layers(self._layers())
@@ -110,8 +114,8 @@ class SettingsSources:
         given = _resolve_layers(self._layers())
         for name, (variable, value) in settings_from_vllm_env(self.environ).items():
             if name not in given and f"{name}_file" not in given:
-                is_flag = Settings.model_fields[name].annotation is bool  # as in vLLM, it is off if empty
-                parsed = value.strip() or "0" if is_flag else (value,) if value else ""  # a key is not split at commas
+                # As in vLLM, a key is not split at commas, and a switch is off if it is empty.
+                parsed = {"api_key": (value,) if value else "", "runtime_lora": value.strip() or "0"}.get(name, value)
                 given[name] = SourcedValue(parsed, variable, variable)
         _reject_empty_values(given)
         given = {name: _expand_home(entry) if name in PATH_SETTINGS else entry for name, entry in given.items()}
@@ -154,7 +158,7 @@ class SettingsSources:
             layers.append(self._file_layer(self.file))
         for layer in layers:
             reject_joined_flags(layer)
-        return layers
+        return [_add_setting_flags(layer) for layer in layers]
 
     def _gpu_limited_ranks(self, settings: Settings, given: Mapping[str, SourcedValue]) -> int | None:
         """Return the number of ranks that fit the GPUs, if the size is not given and the default does not fit."""
@@ -193,9 +197,7 @@ def max_local_ranks(
     """
     device_files = (path.name for path in dev_dir.iterdir()) if dev_dir.is_dir() else ()
     gpus = count_visible_gpus(device_files, environ.get("CUDA_VISIBLE_DEVICES"))
-    tp_flag = peek_flag(flags, "--tensor-parallel-size", "-tp") or ""
-    tp_size = max(int(tp_flag), 1) if tp_flag.isdecimal() else 1  # vLLM reports an invalid value
-    return max(gpus * ranks_per_gpu // tp_size, 1) if gpus else None
+    return max(gpus * ranks_per_gpu // peek_tp_size(flags), 1) if gpus else None
 
 
 def count_visible_gpus(device_files: Iterable[str], visible: str | None) -> int:
@@ -205,6 +207,18 @@ def count_visible_gpus(device_files: Iterable[str], visible: str | None) -> int:
         return present
     gpu_ids = takewhile(GPU_ID_PATTERN.match, map(str.strip, visible.split(",")))
     return sum(not gpu_id.isdecimal() or int(gpu_id) < present for gpu_id in gpu_ids)
+
+
+def _add_setting_flags(layer: Layer) -> Layer:
+    """Return `layer` with the settings that its vLLM flags stand for. The setting itself takes precedence."""
+    entries = dict(layer)
+    for flag, value in peek_setting_flags(_all_vllm_flags([layer])).items():
+        name, source = SETTING_FLAGS[flag], layer.get("engine_flags") or layer.get(f"{VLLM_TABLE}.{flag}")
+        origin = source.origin if source else "flags of vLLM"
+        entry = entries.setdefault(name, SourcedValue(value, origin, f"{origin}: {to_flag(flag)}"))
+        if str(entry.value) != str(value):
+            entries[name] = replace(entry, warnings=(*entry.warnings, f"it overrides {to_flag(flag)} {value}"))
+    return entries
 
 
 def _resolve_layers(layers: Sequence[Layer]) -> dict[str, SourcedValue]:

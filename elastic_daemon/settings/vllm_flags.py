@@ -17,15 +17,21 @@ from elastic_daemon.errors import MANUAL_URL
 SECURITY_FLAGS = frozenset({"api_key", "ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_cert_reqs", "ssl_ciphers"})
 """Access control flags, which are never ignored: they also apply in `engine_flags`, and abbreviations are rejected."""
 
-DAEMON_FLAGS = SECURITY_FLAGS | {
-    "data_parallel_size",
-    "host",
-    "port",
-    "enable_ssl_refresh",
-    "log_level",
-    "shutdown_timeout",
+SETTING_FLAGS = {
+    **{name: name for name in ("data_parallel_size", "enable_ssl_refresh", "host", "log_level", "port")},
+    "shutdown_timeout": "shutdown_timeout",
+    "elastic_ep_max_dp_size": "max_ranks",
 }
-"""vLLM flags that are daemon settings. The daemon forwards them where necessary."""
+"""vLLM's flags that act as a daemon setting wherever they are given, and the name of that setting."""
+
+DAEMON_FLAGS = SECURITY_FLAGS | {flag for flag, setting in SETTING_FLAGS.items() if flag == setting}
+"""vLLM's flags that are daemon settings of the same name."""
+
+SHORT_FLAGS = {"-dp": "--data-parallel-size"}
+"""vLLM's short forms of those flags."""
+
+IMPLIED_FLAGS = frozenset({"enable_elastic_ep", "enable_ep_weight_filter", "enable_fault_tolerance"})
+"""Flags that ask for what the daemon always does. vLLM's own implementation of each stays off."""
 
 REASON_DAEMON_FLAG = "this is a daemon setting: pass it to `serve` unabbreviated, or set it outside vLLM's flags"
 
@@ -70,7 +76,7 @@ SUPPORTED_SERVER_FLAGS = frozenset({
     "fingerprint_mode", "fingerprint_value", "log_error_stack", "lora_modules", "max_log_len", "max_tokenize_tokens",
     "reasoning_effort_map", "response_role", "return_tokens_as_token_ids", "root_path", "sse_keep_alive_interval",
     "tool_call_parser", "tool_parser_plugin", "tool_server", "tool_strict_level", "trust_request_chat_template",
-    "trust_request_mm_kwargs",
+    "trust_request_mm_kwargs", "uvicorn_log_level",
 })  # fmt: skip
 """Server flags that work as they do in vLLM."""
 
@@ -81,12 +87,12 @@ IGNORED_FLAGS = {
     "dp_supervisor_probe_interval_s": REASON_DP_SUPERVISOR,
     "dp_supervisor_probe_timeout_s": REASON_DP_SUPERVISOR,
     "data_parallel_multi_port_external_lb": REASON_MULTI_NODE,
-    "elastic_ep_max_dp_size": "the daemon does its own scaling; use --max-ranks",
+    "fault_tolerance_config": "the daemon recovers without waiting for instructions, and keeps every request",
+    "ray_workers_use_nsight": "ranks are not Ray workers",
     "grpc_port": REASON_NO_ROUTE,
     "tokens_only": "its routes are not served, so it only skips the tokenizer",
     "h11_max_incomplete_event_size": REASON_HEADER_LIMITS,
     "h11_max_header_count": REASON_HEADER_LIMITS,
-    "uvicorn_log_level": "the server logs warnings and errors",
     "aggregate_engine_logging": "the set of ranks changes, so statistics are logged per rank",
     "jit_monitor_mode": "a loss can make all survivors compile a kernel, so that is logged and never fatal",
     "enable_flash_late_interaction": "pooling models are not served",
@@ -95,7 +101,6 @@ IGNORED_FLAGS = {
     "dbo_prefill_token_threshold": REASON_DBO,
     "dbo_schedule": REASON_DBO,
     "ubatch_size": REASON_DBO,
-    "enable_ep_weight_filter": "it assumes vLLM's expert placement; a rank already loads only its own experts",
     "numa_bind_cpus": REASON_NUMA,
     "numa_bind_nodes": REASON_NUMA,
     "data_parallel_coordinator_startup_timeout_seconds": "the daemon replaces vLLM's coordinator",
@@ -143,13 +148,11 @@ UNSUPPORTED_FLAGS = (
     UnsupportedFlag("data_parallel_rank", REASON_MULTI_NODE, (None, 0)),
     UnsupportedFlag("data_parallel_start_rank", REASON_MULTI_NODE, (None, 0)),
     UnsupportedFlag("data_parallel_size_local", REASON_MULTI_NODE, (None,)),
-    UnsupportedFlag("data_parallel_backend", "the daemon starts the ranks itself", ("mp",)),
-    UnsupportedFlag("nnodes", f"run an agent on each worker node instead ({MANUAL_URL}/docs/hosts.md)", (1,)),
+    UnsupportedFlag("data_parallel_backend", REASON_MULTI_NODE, ("mp",)),
+    UnsupportedFlag("nnodes", REASON_MULTI_NODE, (1,)),
     UnsupportedFlag("headless_client_handshake_address", "the daemon starts the front end and ranks itself", (None,)),
     UnsupportedFlag("headless", REASON_MULTI_NODE),
-    UnsupportedFlag("enable_elastic_ep", "the daemon replaces vLLM's scaling, which needs Ray and aborts requests"),
-    UnsupportedFlag("enable_fault_tolerance", "the daemon replaces vLLM's fault tolerance, which aborts requests"),
-    UnsupportedFlag("distributed_executor_backend", "engine core and worker share a process", (None, "uni", "mp")),
+    UnsupportedFlag("distributed_executor_backend", "the daemon starts the ranks itself", (None, "uni", "mp", "ray")),
     UnsupportedFlag("enable_extensible_kv_cache", "it leaves no memory for regrouping after a loss"),
     UnsupportedFlag("worker_cls", "the daemon uses its own worker", ("auto",)),
     UnsupportedFlag("scheduler_cls", "the daemon uses its own scheduler", (None,)),
@@ -170,11 +173,7 @@ UNSUPPORTED_FLAGS = (
 )
 
 UNSUPPORTED_BY_DEVICE = {
-    "cpu": (
-        UnsupportedFlag("async_scheduling", "vLLM's CPU backend schedules synchronously"),
-        UnsupportedFlag("quantization", "repair of quantized experts is untested on CPU", (None,)),
-    ),
-    "cuda": (UnsupportedFlag("device_ids", "the daemon assigns the GPUs; use CUDA_VISIBLE_DEVICES", (None, [0])),),
+    "cpu": (UnsupportedFlag("quantization", "repair of quantized experts is untested on CPU", (None,)),),
 }
 
 UNSUPPORTED_LOAD_FORMATS = {
@@ -237,8 +236,7 @@ def find_ignored_flags(values: Mapping[str, Any], defaults: Mapping[str, Any]) -
         for name, prerequisite in FLAG_PREREQUISITES.items()
         if not values.get(prerequisite)
     }
-    reasons = IGNORED_FLAGS | inactive | dict.fromkeys(sorted(DAEMON_FLAGS - SECURITY_FLAGS), REASON_DAEMON_FLAG)
-    return {name: reason for name, reason in reasons.items() if values.get(name) != defaults.get(name)}
+    return {name: why for name, why in (IGNORED_FLAGS | inactive).items() if values.get(name) != defaults.get(name)}
 
 
 def find_unsupported_flags(values: Mapping[str, Any], device: str) -> list[str]:

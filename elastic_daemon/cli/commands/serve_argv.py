@@ -14,10 +14,7 @@ from dataclasses import dataclass
 from itertools import chain, takewhile
 
 from elastic_daemon.errors import MANUAL_URL, ConfigError
-from elastic_daemon.settings.vllm_flags import flag_arity
-
-SHORT_FLAGS = {"-dp": "--data-parallel-size"}
-"""vLLM's short forms of flags that the daemon reads."""
+from elastic_daemon.settings.vllm_flags import SHORT_FLAGS, flag_arity
 
 FLAG_PATTERN = re.compile(r"-(?!\d+$|\d*\.\d+$)[^\s=]+(=|$)")
 """Matches flags as argparse does: negative numbers and strings with spaces are values."""

@@ -2,6 +2,8 @@
 
     vllm serve M -dp 16 --data-parallel-size-local 8 --data-parallel-address A --data-parallel-rpc-port P
     vllm serve M -dp 16 --data-parallel-size-local 8 --data-parallel-start-rank 8 --headless ...
+    vllm serve M -dp 16 --nnodes 2 --node-rank 1 --master-addr A --headless ...
+    vllm serve M -dp 16 --data-parallel-backend ray
 
 With an external load balancer, vLLM runs a server per node or per rank, and no node is `--headless`:
 
@@ -16,9 +18,10 @@ that the multi-port mode still opens its ports.
 
 import argparse
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from elastic_daemon.cluster.ray.discovery import RayNode
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import preparse_flags
 from elastic_daemon.settings.schema import Settings
@@ -71,10 +74,17 @@ class MultiNodeArgs:
     is_worker: bool
     other_flags: tuple[str, ...]
     external_lb: ExternalLb | None = None
+    ray_node_ranks: int | None = None
+    """The ranks on each further node, if Ray starts their agents."""
 
 
 def parse_multinode_flags(
-    flags: Sequence[str], ranks: int | None, *, has_key: bool = False, from_config: bool = False
+    flags: Sequence[str],
+    ranks: int | None,
+    *,
+    has_key: bool = False,
+    from_config: bool = False,
+    find_ray_node: Callable[[], RayNode | None] = lambda: None,
 ) -> MultiNodeArgs | None:
     """Return this node's role according to vLLM's `flags`, or None for a plain single node. Raises ConfigError.
 
@@ -85,9 +95,14 @@ def parse_multinode_flags(
         args, other_flags = preparse_flags(_make_multinode_parser(), flags)
     except argparse.ArgumentError as error:
         raise ConfigError(str(error)) from error
+    if args.backend == "ray":
+        return _place_on_ray(args, ranks, find_ray_node(), tuple(other_flags))
+    if args.nodes > 1:
+        _divide_among_nodes(args, ranks)
     lb = _parse_external_lb(args, ranks)
-    if args.rank == 0 and not (args.external or has_key or (args.address and not from_config)):
-        return None  # nothing indicates other nodes
+    has_peers = args.external or args.fault_tolerance or args.local not in (None, ranks) or has_key
+    if args.rank == 0 and not (has_peers or (args.address and not from_config)):
+        return None
     local_ranks = 1 if args.rank is not None else args.local
     if ranks is None and args.address is None and not args.start:
         ranks = Settings.model_fields["data_parallel_size"].default
@@ -104,12 +119,48 @@ def parse_multinode_flags(
         flag = "--headless" if args.headless else f"--data-parallel-size-local {args.local}"
         node = "the head node" if is_worker else "this node"
         raise ConfigError(f"{flag} requires --data-parallel-address, the address of {node}")
+    return MultiNodeArgs(
+        _resolve(args.address or "127.0.0.1", args.port), local_ranks, is_worker, tuple(other_flags), lb
+    )
+
+
+def _resolve(host: str, port: int) -> str:
     try:
-        address = socket.gethostbyname(args.address or "127.0.0.1")
+        return f"{socket.gethostbyname(host)}:{port}"
     except (OSError, UnicodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "invalid host name"
-        raise ConfigError(f"--data-parallel-address {args.address}: {reason}") from error
-    return MultiNodeArgs(f"{address}:{args.port}", local_ranks, is_worker, tuple(other_flags), lb)
+        raise ConfigError(f"--data-parallel-address {host}: {reason}") from error
+
+
+def _place_on_ray(
+    args: argparse.Namespace, ranks: int | None, node: RayNode | None, other_flags: tuple[str, ...]
+) -> MultiNodeArgs:
+    """Fill this node first, as vLLM does. Without a cluster vLLM starts Ray on this node, so all ranks are here."""
+    if args.headless or args.nodes > 1 or _parse_external_lb(args, ranks) is not None:
+        raise ConfigError(
+            "--data-parallel-backend ray starts all ranks from one server: remove it, or the flags for several servers"
+        )
+    if node is None:
+        return MultiNodeArgs(None, None, False, other_flags)
+    # A local size that holds the whole group does not limit its growth on this node.
+    local = args.local if args.local is not None and args.local != ranks else max(args.local or 0, node.ranks)
+    head = _resolve(args.address or node.address, args.port)
+    return MultiNodeArgs(head, local, False, other_flags, ray_node_ranks=local or 1)
+
+
+def _divide_among_nodes(args: argparse.Namespace, ranks: int | None) -> None:
+    """Express `--nnodes` in the data-parallel flags."""
+    if ranks is None or ranks % args.nodes:
+        raise ConfigError(
+            f"--nnodes {args.nodes}: a rank cannot span nodes; use a --data-parallel-size that is a multiple of it"
+        )
+    if not 0 <= args.node < args.nodes:
+        raise ConfigError(f"--node-rank {args.node}: expected 0 to {args.nodes - 1}")
+    args.local = args.local or ranks // args.nodes
+    args.start = args.start or args.node * args.local
+    args.address = args.address or args.master
+    if args.external and args.rank is None:
+        args.rank = args.start
 
 
 def _parse_external_lb(args: argparse.Namespace, ranks: int | None) -> ExternalLb | None:
@@ -158,4 +209,9 @@ def _make_multinode_parser() -> argparse.ArgumentParser:
     add(MULTI_PORT_LB_FLAG, "-dpm", dest="multi", action="store_true")
     add("--data-parallel-supervisor-port", dest="probe_port", type=int, default=DEFAULT_SUPERVISOR_PORT)
     add("--headless", action="store_true")
+    add("--data-parallel-backend", "-dpb", dest="backend", choices=("mp", "ray"))
+    add("--nnodes", "-n", dest="nodes", type=int, default=1)
+    add("--node-rank", "-r", dest="node", type=int, default=0)
+    add("--master-addr", dest="master")
+    add("--enable-fault-tolerance", dest="fault_tolerance", action="store_true")  # in vLLM, it needs a server per rank
     return parser

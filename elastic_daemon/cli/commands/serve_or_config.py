@@ -5,14 +5,19 @@ import os
 import socket
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 from elastic_daemon.cli.commands.config import show_config
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query, parse_serve_argv, show_help
 from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
+from elastic_daemon.cluster.ray.discovery import RayNode, find_ray_node
 from elastic_daemon.errors import MANUAL_URL, ConfigError
-from elastic_daemon.settings.early_flags import partition_flags
+from elastic_daemon.settings.early_flags import partition_flags, peek_flag, peek_tp_size, select_devices
 from elastic_daemon.settings.resolve import add_config_locations
+from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.sources import SettingsSources
+from watchdog.policy.state import default_state_dir
 
 NON_SETTING_ARGS = ("command", "print_config", "json")
 
@@ -31,18 +36,20 @@ def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str]) -> int
     args, engine_flags = parser.parse_known_args([command, *parsed.flags])
     if parsed.model is not None:
         args.model = parsed.model
+    elif (index := parsed.model_candidate) is not None and not _build_sources(args, engine_flags).names_model:
+        return run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]])
     show_only = command == "config" or "print_config" in args
+    device_flags = _build_sources(args, engine_flags).find_vllm_flags(("--device-ids",))
+    if (device_ids := peek_flag(device_flags, "--device-ids")) is not None:
+        os.environ["CUDA_VISIBLE_DEVICES"] = select_devices(device_ids, os.environ.get("CUDA_VISIBLE_DEVICES"))
     sources = _build_sources(args, engine_flags)
-    if (multinode := _apply_multinode_flags(args, engine_flags)) is not None:
+    if (multinode := _apply_multinode_flags(args, engine_flags, create_key=not show_only)) is not None:
         sources = replace(_build_sources(args, multinode.other_flags), consumed_flags=multinode_flags())
     loaded = sources.load()
-    if multinode is not None and multinode.is_worker:
-        if not show_only:
-            return run_worker_node(multinode, args)
-    elif (index := parsed.model_candidate) is not None and "model" not in loaded.explicit:
-        return run_serve_or_config(parser, [command, words[index], *words[:index], *words[index + 1 :]])
     if show_only:
         return show_config(loaded, as_json="json" in args)
+    if multinode is not None and multinode.is_worker:
+        return run_worker_node(multinode, args)
     from elastic_daemon.cli.commands.serve import run_serve
 
     return run_serve(sources, loaded)
@@ -74,17 +81,23 @@ def _build_sources(args: argparse.Namespace, engine_flags: Sequence[str] = ()) -
     return SettingsSources({**flags, "engine_flags": tuple(engine_flags)} if engine_flags else flags)
 
 
-def _apply_multinode_flags(args: argparse.Namespace, engine_flags: Sequence[str]) -> MultiNodeArgs | None:
+def _apply_multinode_flags(
+    args: argparse.Namespace, engine_flags: Sequence[str], *, create_key: bool
+) -> MultiNodeArgs | None:
     """Translate vLLM's multi-node flags from all sources into settings in `args`. Raises ConfigError."""
-    sources = _build_sources(args)
+    sources = _build_sources(args, engine_flags)
     loaded = sources.load_partial("data_parallel_size")
     explicit = loaded.explicit
     ranks = loaded.settings.data_parallel_size if "data_parallel_size" in explicit else None
-    flags = (*sources.find_vllm_flags(multinode_flags()), *engine_flags)
+    flags = (*_build_sources(args).find_vllm_flags(multinode_flags()), *engine_flags)
     on_command_line, _ = partition_flags(engine_flags, multinode_flags())
     try:
         multinode = parse_multinode_flags(
-            flags, ranks, has_key="hosts_key" in explicit, from_config=not on_command_line
+            flags,
+            ranks,
+            has_key="hosts_key" in explicit,
+            from_config=not on_command_line,
+            find_ray_node=partial(_find_ray_node, sources),
         )
     except ConfigError as error:
         raise ConfigError(add_config_locations(str(error), explicit)) from error
@@ -102,6 +115,32 @@ def _apply_multinode_flags(args: argparse.Namespace, engine_flags: Sequence[str]
         vars(args).update(dict.fromkeys(explicit.keys() & HEAD_ONLY_SETTINGS))
     elif multinode.head_address is not None:
         derived = {"hosts_listen": multinode.head_address, "local_ranks": multinode.local_ranks}
+        if multinode.ray_node_ranks is not None:
+            derived |= {"agents": "ray"} | (
+                {} if "ranks_per_host" in explicit else {"ranks_per_host": multinode.ray_node_ranks}
+            )
         # The daemon's own flags take precedence over vLLM flags from the file or the environment.
         vars(args).update(derived if on_command_line else derived | vars(args))
+    on_one_machine = multinode.head_address is not None and multinode.head_address.startswith("127.")
+    if "hosts_key" not in explicit and (on_one_machine or multinode.ray_node_ranks is not None):
+        args.hosts_key = str(_default_hosts_key(sources, create=create_key))
     return multinode
+
+
+def _find_ray_node(sources: SettingsSources) -> RayNode | None:
+    settings = sources.load_partial("device", "data_parallel_size", "max_ranks").settings
+    tp_size = peek_tp_size(sources.find_vllm_flags(("--tensor-parallel-size", "-tp")))
+    return find_ray_node(
+        settings.device, tp_size if settings.device is Device.CUDA else 1, settings.effective_max_ranks
+    )
+
+
+def _default_hosts_key(sources: SettingsSources, *, create: bool) -> Path:
+    """Return this user's own key, which serves where no other machine needs a copy."""
+    settings = sources.load_partial("state_dir", "runtime_dir").settings
+    path = (settings.state_dir or default_state_dir(settings.runtime_dir)).expanduser() / "hosts.pem"
+    if create:
+        from elastic_daemon.cluster.certificates import ensure_hosts_key  # cryptography is slow to import
+
+        ensure_hosts_key(path)
+    return path

@@ -12,9 +12,6 @@ from elastic_daemon.cli.plan.recommendation import Recommendation
 from elastic_daemon.cli.plan.redundancy import GIB
 from elastic_daemon.cli.plan.refusals import is_experimental
 
-START_TIMEOUT_S: Final = 1800
-"""A first start compiles kernels, and a large model can take minutes to show progress."""
-
 HEAD_ADDRESS: Final = "HEAD_IP:7700"
 
 type Flags = dict[str, object]
@@ -31,7 +28,7 @@ def make_serve_command(args: argparse.Namespace, layout: Layout, chosen: Recomme
         flags |= {"--hosts-listen": HEAD_ADDRESS, "--hosts-key": "hosts.pem"}
     if layout.min_ranks < layout.ranks:
         flags |= {"--autoscale": "on", "--autoscale-min-ranks": layout.min_ranks}
-    flags |= {"--start-timeout": START_TIMEOUT_S, **common}
+    flags |= common
     words = (str(word) for flag in flags.items() for word in flag if word is not None)
     return shlex.join(("elastic-daemon", "serve", args.model or "MODEL", *words))
 

@@ -12,8 +12,8 @@ from typing import Final
 
 import ray
 
+from elastic_daemon.cluster.certificates import create_key_and_csr
 from elastic_daemon.cluster.ray.agent_dir import AgentDir, ProcessId
-from elastic_daemon.cluster.ray.certificates import create_key_and_csr
 from elastic_daemon.settings.schema import Device
 
 POLL_INTERVAL_S: Final = 0.5

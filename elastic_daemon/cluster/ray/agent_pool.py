@@ -14,15 +14,15 @@ from typing import Any, Final
 import httpx
 import ray
 import structlog
-from ray._private.services import canonicalize_bootstrap_address_or_die
 from ray._private.state import actors
 from ray.exceptions import ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError, WorkerCrashedError
 from ray.util.placement_group import placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from elastic_daemon.cluster.certificates import CertificateAuthority
 from elastic_daemon.cluster.ray.actor import ActorLocation, AgentActor, AgentExit
 from elastic_daemon.cluster.ray.agent_dir import has_agent
-from elastic_daemon.cluster.ray.certificates import CertificateAuthority
+from elastic_daemon.cluster.ray.discovery import find_cluster_address
 from elastic_daemon.cluster.ray.pool_size import GroupReport, PoolSizer
 from elastic_daemon.cluster.ray.sidecar import AgentPoolConfig
 from elastic_daemon.node.runtime.directory import http_socket_path
@@ -34,7 +34,6 @@ NODE_ID_LABEL: Final = "ray.io/node-id"
 
 POLL_INTERVAL_S: Final = 0.5
 CONNECT_RETRY_INTERVAL_S: Final = 5.0
-CONNECT_TIMEOUT_S: Final = 3.0
 REPORT_TIMEOUT_S: Final = 3.0
 
 SCAN_INTERVAL_S: Final = 5.0
@@ -118,7 +117,7 @@ class AgentPool:
         while True:
             try:
                 ray.init(
-                    address=_find_cluster(),
+                    address=find_cluster_address(),
                     namespace=f"elastic-daemon-{self._config.head_address}",
                     log_to_driver=False,
                     logging_level="error",
@@ -281,17 +280,6 @@ def _is_ready(ref: Any) -> bool:
 def _pin_to_node(node: str) -> NodeAffinitySchedulingStrategy:
     """Use node affinity, which fails if the node is gone. A label selector would wait forever."""
     return NodeAffinitySchedulingStrategy(node, soft=False)
-
-
-def _find_cluster() -> str:
-    """Return the cluster's address, or raise ConnectionError. `ray.init` would retry a dead address for minutes."""
-    address: str = canonicalize_bootstrap_address_or_die("auto")
-    host, _, port = address.rpartition(":")
-    try:
-        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
-    except OSError as error:
-        raise ConnectionError(f"the Ray head at {address} is unreachable: {error}") from error
-    return address
 
 
 def _connect_raylet() -> socket.socket:

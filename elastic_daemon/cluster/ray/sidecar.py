@@ -10,8 +10,9 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from elastic_daemon.cluster.ray.discovery import RESOURCES
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.early_flags import peek_flag
+from elastic_daemon.settings.early_flags import peek_tp_size
 from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings
 from watchdog.system.child import Child, RestartPolicy
 
@@ -34,7 +35,6 @@ class AgentPoolConfig(BaseModel, frozen=True):
     @classmethod
     def from_settings(cls, settings: Settings) -> AgentPoolConfig:
         assert settings.hosts_listen and settings.hosts_key and settings.ranks_per_node, "validated by Settings"
-        tp_size = peek_flag(settings.vllm_flags, "--tensor-parallel-size", "-tp") or ""
         return cls(
             head_address=settings.hosts_listen,
             key_path=settings.hosts_key.absolute(),
@@ -43,7 +43,7 @@ class AgentPoolConfig(BaseModel, frozen=True):
             local_ranks=settings.ranks_per_node if settings.local_ranks is None else settings.local_ranks,
             max_ranks=settings.effective_max_ranks,
             watchdog_flags=settings.watchdog_flags,
-            units_per_rank=int(tp_size) if settings.device is Device.CUDA and tp_size.isdecimal() else 1,
+            units_per_rank=peek_tp_size(settings.vllm_flags) if settings.device is Device.CUDA else 1,
             accelerator_type=settings.accelerator_type,
             runtime_dir=settings.runtime_dir.absolute(),
             initial_ranks=settings.data_parallel_size if settings.autoscale is AutoscaleMode.ON else None,
@@ -51,8 +51,7 @@ class AgentPoolConfig(BaseModel, frozen=True):
 
     @property
     def resource(self) -> str:
-        """The Ray resource that ranks reserve."""
-        return "GPU" if self.device is Device.CUDA else "CPU"
+        return RESOURCES[self.device]
 
     @property
     def units_per_node(self) -> int:
@@ -72,7 +71,7 @@ def make_ray_sidecar(settings: Settings) -> Child[subprocess.Popen[bytes]] | Non
         distribution("ray")  # importing it would take a second
     except PackageNotFoundError as error:
         raise ConfigError("--agents ray requires Ray: pip install 'elastic-ep-daemon[ray]'") from error
-    from elastic_daemon.cluster.ray.certificates import CertificateAuthority
+    from elastic_daemon.cluster.certificates import CertificateAuthority
 
     config = AgentPoolConfig.from_settings(settings)
     CertificateAuthority(config.key_path)  # fails early if the key cannot sign certificates

@@ -3,7 +3,7 @@
 import time
 from dataclasses import dataclass, replace
 
-from elastic_daemon.controller.placement import minimum_ranks
+from elastic_daemon.controller.placement import minimum_ranks, slots_per_rank
 from elastic_daemon.controller.policy import AutoscaleConfig, Policy
 from elastic_daemon.node.node import Node
 from elastic_daemon.node.processes.launcher import warn_if_no_home
@@ -70,7 +70,25 @@ async def configure_model(node: Node, settings: Settings, events: EventLog, comm
     start = choose_start_target(settings, load_target(settings), min_ranks, settings.effective_max_ranks)
     if start.event is not None:
         events.record(start.event, start.fields)
+    if start.target <= min_ranks:
+        hint = advise_redundancy(settings, start.target, model_info.experts, model_info.tp_size)
+        reason = "the loss of one GPU stops serving until its rank has restarted"
+        events.record("no_loss_survivable", {"reason": reason, "hint": hint})
     return make_startup_config(model_info, settings, start.target)
+
+
+def advise_redundancy(settings: Settings, ranks: int, experts: int, tp_size: int) -> str:
+    """Return what makes a group survive the loss of a GPU, if each of its `ranks` is needed."""
+    if ranks < settings.data_parallel_size:
+        return f"it was scaled down to {ranks}: run `elastic-daemon scale {ranks + 1}`"
+    if ranks == 1 and tp_size > 1:
+        return f"on the same GPUs, use --data-parallel-size {tp_size} --tensor-parallel-size 1 --survive-losses 1"
+    if ranks == 1:
+        return "with a second GPU, use --data-parallel-size 2 --survive-losses 1"
+    if not settings.losses_to_survive:
+        return "use --survive-losses 1, without num_redundant_experts in --eplb-config"
+    needed = slots_per_rank(experts, ranks, 1) * ranks - experts
+    return f"use --eplb-config.num_redundant_experts {needed}, or remove that option"
 
 
 def make_startup_config(model_info: ModelInfo, settings: Settings, target: int) -> StartupConfig:
@@ -94,7 +112,7 @@ def update_policy(policy: Policy, settings: Settings) -> Policy:
     """Return `policy` with its reloadable fields taken from `settings`."""
     return replace(
         policy,
-        start_timeout_s=settings.start_timeout,
+        start_timeout_s=settings.rank_start_timeout,
         hold_timeout_s=settings.hold_timeout,
         restore=settings.restore is RestoreMode.AUTO,
         respread=settings.respread is RespreadMode.AUTO,

@@ -58,7 +58,9 @@ from elastic_daemon.settings.model_location import check_model_location
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.tested_models import TESTED_QUANT_FORMATS
 from elastic_daemon.settings.vllm_flags import (
+    IMPLIED_FLAGS,
     REASON_DAEMON_FLAG,
+    SETTING_FLAGS,
     find_ignored_flags,
     find_misplaced_security_flags,
     find_unsupported_flags,
@@ -231,12 +233,17 @@ def _validate_flags(args: Namespace, ranks: int, device: str) -> None:
     if args.data_parallel_size_local == ranks:
         args.data_parallel_size_local = None  # All ranks are local, which is the default.
     args.skip_tokenizer_init = args.skip_tokenizer_init or args.tokens_only
+    args.disable_uvicorn_access_log |= args.uvicorn_log_level in ("warning", "error", "critical")
     ignored = find_ignored_flags(vars(args), default_values)
-    for name in ignored:
-        delattr(args, name)
-    vars(args).update((name, default_values[name]) for name in ignored if name in default_values)
+    for name in (*ignored, *IMPLIED_FLAGS, *SETTING_FLAGS, "device_ids"):  # the command has applied the last two
+        vars(args).pop(name, None)
+        if name in default_values:
+            setattr(args, name, default_values[name])
     if problems := find_unsupported_flags(vars(args), device):
         raise ConfigError("; ".join(problems))
+    if args.distributed_executor_backend == "ray":
+        args.distributed_executor_backend = None
+        warn_replaced("--distributed-executor-backend ray", "mp", "a rank's workers are processes on one node")
     for name, reason in ignored.items():
         warn_ignored(to_flag(name), reason)
     validate_server_flags(args)
@@ -385,12 +392,6 @@ def resolve_expert_slots(experts: int, ranks: int, survive_losses: int, redundan
         if (rounded := slots * ranks - experts) != redundant:
             reason = f"all {ranks} ranks have the same number of expert slots"
             warn_replaced(f"--eplb-config num_redundant_experts {redundant}", rounded, reason)
-        if ranks > 1 and slots * (ranks - 1) < experts:
-            log.warning(
-                "no_loss_survivable",
-                reason=f"num_redundant_experts {redundant} leaves too few slots for the experts of a lost rank",
-                hint=f"surviving one loss takes at least {slots_per_rank(experts, ranks, 1) * ranks - experts}",
-            )
         return slots
     try:
         return slots_per_rank(experts, ranks, survive_losses)

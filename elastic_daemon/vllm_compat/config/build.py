@@ -32,6 +32,7 @@ from elastic_daemon.telemetry.trace_settings import resolve_traces_endpoint
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.checkpoint.download import use_cache_if_hub_down
 from elastic_daemon.vllm_compat.config import defaults, multimodal
+from elastic_daemon.vllm_compat.config.flag_warnings import warn_ignored
 from elastic_daemon.vllm_compat.error_messages import hub_cache_hint, summarize_error, summarize_message
 from elastic_daemon.vllm_compat.lora import LoRAAdapter
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
@@ -92,6 +93,9 @@ def apply_defaults(args: Namespace, device: str, ranks_per_gpu: int) -> None:
     if device == "cpu":
         args.kv_cache_memory_bytes = args.kv_cache_memory_bytes or CPU_KV_CACHE_BYTES
         args.enforce_eager = True
+        if args.async_scheduling:
+            args.async_scheduling = None
+            warn_ignored("--async-scheduling", "vLLM's CPU backend schedules synchronously")
     elif ranks_per_gpu > 1:
         args.kv_cache_memory_bytes = args.kv_cache_memory_bytes or SHARED_GPU_KV_CACHE_BYTES
         args.gpu_memory_utilization /= ranks_per_gpu

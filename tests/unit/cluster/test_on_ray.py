@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
+from elastic_daemon.cluster.certificates import CertificateAuthority, create_key_and_csr
 from elastic_daemon.cluster.ray import agent_monitor, sidecar
 from elastic_daemon.cluster.ray.agent_dir import AgentDir, ProcessId, has_agent
-from elastic_daemon.cluster.ray.certificates import CertificateAuthority, create_key_and_csr
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.head.master.startup import create_master
 from elastic_daemon.settings.schema import Settings

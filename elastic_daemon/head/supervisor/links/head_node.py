@@ -24,6 +24,7 @@ from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.node_messages import NodeReport
 from elastic_daemon.wire.zygote_messages import ModelInfo
 from watchdog.heartbeat.writer import page_path
+from watchdog.simulator.state_file import MAX_GPUS
 
 log = structlog.get_logger(__name__)
 
@@ -78,11 +79,11 @@ async def list_gpus(node: Node, settings: Settings, events: EventLog) -> None:
 
 
 async def simulate_gpus(node: Node, settings: Settings, tp_size: int) -> None:
-    """With `--device cpu`, create simulated GPUs for the ranks and spares. Raise StartError."""
+    """With `--device cpu`, create simulated GPUs for the spares, and for the ranks that the group may grow to. Raise StartError."""
     if _has_gpus(settings, Device.CPU):
         ranks = settings.local_ranks or settings.data_parallel_size
-        if settings.autoscale is not AutoscaleMode.OFF and settings.hosts_listen is None:
-            ranks = settings.max_ranks or ranks  # without it, the spares set the limit
+        if settings.hosts_listen is None and (settings.autoscale is not AutoscaleMode.OFF or not settings.spare_gpus):
+            ranks = max(ranks, min(settings.max_ranks or 0, (MAX_GPUS - settings.spare_gpus) // tp_size))
         await node.simulate_gpus(ranks * tp_size, settings.ranks_per_gpu, settings.spare_gpus)
 
 
