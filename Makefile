@@ -7,7 +7,7 @@
 #                  and `make test-cuda-build` has zygote store configure load)
 # PYTEST_ARGS      more pytest arguments
 # REQUIRE_TOOLS    1: fail tests whose external program is missing (docs/contributing.md)
-# PREFIX, SYSCONFDIR, DESTDIR, VENV   for `make install`: see scripts/install.sh
+# PREFIX, SYSCONFDIR, DESTDIR, VENV, DEVICE   for `make install`: see scripts/install.sh
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
@@ -16,7 +16,7 @@ SHELL := /bin/bash
 .PHONY: test-cuda-build check format chaos install uninstall clean distclean
 
 # The scripts treat an empty variable as unset.
-export PYTHON TORCH_INDEX_URL STAGES PYTEST_ARGS REQUIRE_TOOLS PREFIX SYSCONFDIR DESTDIR VENV
+export PYTHON TORCH_INDEX_URL STAGES PYTEST_ARGS REQUIRE_TOOLS PREFIX SYSCONFDIR DESTDIR VENV DEVICE
 unexport ARGS
 
 help: ## list the targets

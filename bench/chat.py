@@ -232,6 +232,7 @@ def make_parser() -> argparse.ArgumentParser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     args, report = make_parser().parse_args(argv), ChatReport()
+    os.environ["RAY_ADDRESS"] = "local"  # faults are injected on this node
     flags = [args.model, *ELASTIC_EP_FLAGS, "--elastic-ep-max-dp-size", str(args.ranks), "--device", args.device]
     flags += ["--ranks-per-gpu", str(args.ranks_per_gpu), *args.serve_args]
     work = run_with_daemon(report, args.model, args.ranks - 1, lambda daemon: run_cycle(report, daemon, args), flags)

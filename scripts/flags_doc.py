@@ -50,7 +50,11 @@ To move a model from vLLM, replace `vllm serve` with `elastic-daemon serve` and 
 elastic-daemon serve ./model --data-parallel-size 4 --max-model-len 8192 --max-num-seqs 64
 ```
 
-Every flag that is not the daemon's own goes to vLLM, and `--enable-expert-parallel` and `--enable-eplb` are always on.
+Every flag that is not the daemon's own goes to vLLM. `--enable-expert-parallel`, `--enable-eplb`, `--enable-elastic-ep`
+and `--enable-fault-tolerance` ask for what the daemon always does. It recovers by itself, so it does not serve vLLM's
+routes under `/fault_tolerance`. `--elastic-ep-max-dp-size` is `--max-ranks`, and `--data-parallel-backend ray` uses
+[your Ray cluster](hosts.md#ray), if you have one.
+
 An unsupported flag, or an invalid parser, plugin or chat template, ends the daemon with exit status 2 and the reason
 before anything is loaded. As in vLLM, `--help=all` lists all flags and `--help=WORD` searches them. This page omits the
 leading dashes of flags that are not refused.
@@ -129,10 +133,9 @@ def _passed() -> Iterator[str]:
     yield paragraph(f"The daemon's own server handles these as vLLM's does: {_spans(SUPPORTED_SERVER_FLAGS)}.")
     yield paragraph(
         f"""These are [daemon settings](configuration.md#settings) of the same name, and are refused under `[vllm]`:
-        {_spans(flag for flag in DAEMON_FLAGS if f"--{_dashed(flag)}" in own)}. If abbreviated or in `engine_flags`,
-        they are ignored with a warning, except for the security flags {_spans(SECURITY_FLAGS)}. Those are
-        refused if abbreviated, and in `engine_flags` act as the setting unless it (or, for keys, `api_key_file`)
-        is also given."""
+        {_spans(flag for flag in DAEMON_FLAGS if f"--{_dashed(flag)}" in own)}. In `engine_flags`, they act as
+        the setting, unless the same source also has it. The security flags {_spans(SECURITY_FLAGS)} are refused if
+        abbreviated, and give way to the setting (or, for keys, `api_key_file`) from any source."""
     )
     yield "## Version differences"
     yield paragraph(

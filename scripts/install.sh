@@ -6,8 +6,8 @@
 # PREFIX      installation prefix (/usr/local)
 # SYSCONFDIR  parent of elastic-daemon/elastic-daemon.toml (/etc)
 # DESTDIR     staging root for packagers; no installed file refers to it
-# VENV        an existing environment with the daemon; by default, one for NVIDIA GPUs is created in
-#             PREFIX/lib/elastic-daemon/venv
+# VENV        an existing environment with the daemon; by default, one is created in PREFIX/lib/elastic-daemon/venv
+# DEVICE      cuda, or cpu for an environment and settings that serve the bundled model without GPUs
 # PYTHON      the Python that creates it (the version in .python-version, or else python3)
 #
 # This only copies files. It prints the remaining steps.
@@ -17,6 +17,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 PREFIX="${PREFIX:-/usr/local}"
 SYSCONFDIR="${SYSCONFDIR:-/etc}"
 DESTDIR="${DESTDIR:-}"
+DEVICE="${DEVICE:-cuda}"
 PYTHON="${PYTHON:-$(command -v "python$(<.python-version)" || echo python3)}"
 
 BINDIR="$PREFIX/bin"
@@ -44,6 +45,8 @@ fail() {
   printf '[install] %s\n' "$*" >&2
   exit 2
 }
+
+[[ "$DEVICE" == cuda || "$DEVICE" == cpu ]] || fail "DEVICE=$DEVICE: expected cuda or cpu"
 
 # A space or a special character would need quoting in units and scripts.
 for path in "$PREFIX" "$SYSCONFDIR" "${VENV:-/}"; do
@@ -103,9 +106,21 @@ make_venv() {
   if [[ "$base" == /root/* || "$base" == /home/* ]]; then
     fail "$base is in a home directory, which the services cannot read: name another Python with PYTHON="
   fi
+  if [[ "$DEVICE" == cpu ]]; then
+    install -d "$DESTDIR${OWN_VENV%/*}"
+    PYTHON="$base" bash scripts/setup.sh "$DESTDIR$OWN_VENV"
+    rm "$DESTDIR${OWN_VENV%/*}"/.setup.{log,lock} "$DESTDIR$OWN_VENV/.setup-stamp" # the next run copies the source again
+    return
+  fi
   "$PYTHON" -I -m venv "$DESTDIR$OWN_VENV"
   "$DESTDIR$OWN_VENV/bin/python" -I -m pip --disable-pip-version-check --no-input install \
     -c requirements/cuda.txt ".[cuda]"
+}
+
+settings() {
+  local edit=""
+  if [[ "$DEVICE" == cpu ]]; then edit='s/^device = .*/device = "cpu"/; s/^(model|engine_flags) = /#&/'; fi
+  sed -E "$edit" systemd/elastic-daemon.toml
 }
 
 install_all() {
@@ -120,7 +135,7 @@ install_all() {
   for unit in "${UNITS[@]}"; do put_rendered 0644 "systemd/$unit" "$UNITDIR/$unit"; done
   put 0644 systemd/sysusers.conf "$SYSUSERSDIR/elastic-daemon.conf"
   put_rendered 0644 systemd/tmpfiles.conf "$TMPFILESDIR/elastic-daemon.conf"
-  put_once 0644 systemd/elastic-daemon.toml "$CONFDIR/elastic-daemon.toml"
+  put_once 0644 <(settings) "$CONFDIR/elastic-daemon.toml"
   put_once 0644 systemd/agent.env "$CONFDIR/agent.env"
   put_once 0644 systemd/gateway.env "$CONFDIR/gateway.env"
   put_once 0600 systemd/secrets.env "$CONFDIR/secrets.env"

@@ -55,7 +55,7 @@ class UnsupportedFlag:
 REASON_NO_ROUTE = "only the OpenAI and Anthropic routes are served"
 REASON_DP_SUPERVISOR = "the daemon replaces failed ranks instead of stopping an unhealthy server"
 REASON_EXPERT_LORA = "LoRA weights on experts would not move with their expert"
-REASON_MULTI_NODE = f"multi-node flags ({MANUAL_URL}/docs/hosts.md) are not read from a nested YAML file"
+REASON_MULTI_NODE = "only in a nested YAML file: give multi-node flags on the command line or in the settings file"
 REASON_HEADER_LIMITS = "the daemon has its own header limits"
 REASON_DBO = "dual-batch overlap needs an all-to-all backend that is not used here"
 REASON_NUMA = "ranks move between GPUs, so --numa-bind uses the NUMA node of each rank's current GPU"

@@ -59,6 +59,8 @@ DEPLOYMENT_COMMANDS = (
     "elastic-daemon scale 4",
     """curl http://127.0.0.1:8000/scale_elastic_ep -H 'Content-Type: application/json' """
     """-d '{"new_data_parallel_size": 3}'""",
+    """curl http://127.0.0.1:8000/scale_elastic_ep -H 'Content-Type: application/json' """
+    """-d '{"new_data_parallel_size": 4}'""",
     "elastic-daemon scale 3",
     "elastic-daemon scale 6 --timeout 600 --no-wait",
     "elastic-daemon scale 4",
@@ -192,12 +194,13 @@ NOT_RUN = (
     (r"journalctl ", "the journal, and a service that logs to it"),
     (r"systemd-(sysusers|tmpfiles) ", "root, to create a system user and directories"),
     (r"\.venv/bin/python -m pip install --no-deps -r requirements/nixl\.txt", "a 59 MB download"),
+    (r"source \.venv/bin/activate", "an interactive shell"),
     (r"pip install '\.\[cuda\]'|pip install --no-deps (-r requirements/|nvidia-nccl)", "gigabytes of downloads"),
     (r"bash scripts/test_oldest_python\.sh", "a second environment, in which .ci/run calls it"),
     (r"uv pip compile ", "the network, and uv"),
     (r"bash scripts/newer_vllm\.sh ", "a 500 MB download"),
     (r"uv python install ", "the network, and uv"),
-    (r"python3 -m venv ~/elastic && source ", "a shell that then installs into the environment"),
+    (r"python3\.14 -m venv ~/elastic && source ", "a shell that then installs into the environment"),
     (r"curl .* -d @request\.json", "a published model that calls tools, or a multimodal one"),
     (r"curl .*load_lora_adapter ", "an adapter; tests/chaos/features/test_runtime_lora.py calls these routes"),
     (r"curl .* grep spec_decode_num", "a daemon with speculative decoding"),

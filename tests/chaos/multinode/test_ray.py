@@ -54,7 +54,10 @@ class RayCluster:
         with self._directory.with_suffix(".log").open("a") as log:
             command = self._command(f"--head --include-dashboard false {where}")
             self._head = subprocess.Popen(
-                command, stdout=log, stderr=log, env={**os.environ, "HOME": str(self._directory)}
+                command,
+                stdout=log,
+                stderr=log,
+                env={**os.environ, "HOME": str(self._directory), "PYTHONUNBUFFERED": "1"},
             )
 
     def start_node(self, node: WorkerNode, accelerator_type: str = "A100") -> None:
@@ -80,6 +83,9 @@ class RayCluster:
         if self._head is not None:
             self._head.wait(30)
 
+    def is_up(self) -> bool:
+        return "Ray runtime started" in self._directory.with_suffix(".log").read_text()
+
     def free_cpus(self) -> float:
         script = "import ray; ray.init(logging_level='error'); print(ray.available_resources().get('CPU', 0))"
         run = subprocess.run((sys.executable, "-c", script), capture_output=True, text=True, check=True, timeout=60)
@@ -102,12 +108,12 @@ def ray(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayCluste
 
 
 def test_agents_start_through_ray_and_survive_without_it(ray: RayCluster, socket_dir: Path) -> None:
-    listen = ("--hosts-listen", f"{ray.other.head_address}:{PORT}", "--hosts-key", str(socket_dir / "hosts.pem"))
-    ranks = ("--data-parallel-size", "4", "--local-ranks", "2", "--survive-hosts", "1")
-    agents = ("--agents", "ray", "--watchdog-flags=--probation 61")
-    daemon = Cluster(socket_dir / "run", *ranks, *listen, *agents, env={"ELASTIC_RESTORE": "auto"})
+    flags = ("--data-parallel-size", "4", "--data-parallel-backend", "ray", "--enable-elastic-ep")
+    flags += ("--survive-hosts", "1", "--watchdog-flags=--probation 61", "--state-dir", str(socket_dir / "state"))
     ray.start_head()
     ray.start_node(ray.other)
+    wait_until(lambda: ray.is_up() and ray.free_cpus() == 4, 60, "both nodes have joined Ray")
+    daemon = Cluster(socket_dir / "run", *flags, env={"ELASTIC_RESTORE": "auto"})
     with daemon as cluster:
         hosts = [row["host"] for row in cluster.health()["ranks"]]
         assert hosts == ["localhost"] * 2 + [ray.other.address] * 2

@@ -37,9 +37,10 @@ def assert_correct_output_at(cluster: Cluster, port: int, during: Callable[[], o
 
 
 def test_external_lb_with_one_server_per_rank(tmp_path: Path, socket_dir: Path) -> None:
-    key = make_hosts_key(tmp_path / "hosts.pem")
+    """These are the flags of vLLM's fault tolerance. On one machine, its servers need no --hosts-key."""
     rpc_port, port = find_free_ports(1), find_free_ports(1)
-    line = ("--data-parallel-size", "3", "--data-parallel-rpc-port", str(rpc_port), "--hosts-key", str(key))
+    line = ("--data-parallel-size", "3", "--data-parallel-rpc-port", str(rpc_port), "--state-dir", str(tmp_path / "s"))
+    line += ("--enable-fault-tolerance", "--fault-tolerance-config", '{"engine_recovery_timeout_sec": 20}')
     second = (*line, "--data-parallel-rank", "1", "--port", str(port), "--shutdown-timeout", "60")
     log = tmp_path / "second.log"
     with log.open("w") as output:
@@ -59,7 +60,7 @@ def test_external_lb_with_one_server_per_rank(tmp_path: Path, socket_dir: Path) 
         last = fork_server.start("elastic_daemon.cli", "serve", *third, output=output.fileno(), env=environment)
     try:
         assert status(port) == 0, "the port stays closed until the node can serve"
-        first = (*line, "--data-parallel-rank", "0", "--data-parallel-external-lb")
+        first = (*line, "--data-parallel-rank", "0", "--data-parallel-size-local", "1")
         with Cluster(socket_dir / "a", *first, env={"ELASTIC_RESTORE": "auto"}) as cluster:
             assert {row["host"].rpartition("-")[2] for row in cluster.health()["ranks"]} > {"rank1", "rank2"}
             cluster.wait_for(lambda: status(port) == 200)

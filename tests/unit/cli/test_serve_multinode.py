@@ -1,7 +1,11 @@
 """Tests that multi-node `vllm serve` command lines keep their meaning."""
 
+import os
+import stat
+
 import pytest
 
+from bench.lib.ports import find_free_ports
 from elastic_daemon.cli.commands import serve_or_config
 from elastic_daemon.cli.commands.serve_multinode import (
     DEFAULT_RPC_PORT,
@@ -10,6 +14,8 @@ from elastic_daemon.cli.commands.serve_multinode import (
     MultiNodeArgs,
     parse_multinode_flags,
 )
+from elastic_daemon.cluster.certificates import CertificateAuthority
+from elastic_daemon.cluster.ray.discovery import RayNode
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.head.supervisor.reload import diff_settings
 from tests.unit.cli.command_line import run
@@ -48,6 +54,11 @@ def test_all_ranks_local_is_single_node(line: str) -> None:
         (
             "-dph -dpl 8 -dpa 10.0.0.1 --no-data-parallel-hybrid-lb",
             MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHER_FLAGS),
+        ),
+        ("-n 2 --master-addr 10.0.0.1", MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHER_FLAGS)),
+        (
+            "--nnodes 4 --node-rank 3 --master-addr 10.0.0.1 --headless",
+            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 4, True, OTHER_FLAGS),
         ),
         ("--headless -dpa 10.0.0.1", MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", None, True, OTHER_FLAGS)),
     ],
@@ -114,6 +125,9 @@ def test_multi_port_mode_ports() -> None:
         ("-dpm -dpl 1", "multi-port-external-lb.*--data-parallel-size-local.* 2"),
         ("-dpe", "external-lb.*--data-parallel-rank"),
         ("-dpn 1 -dpl 2", "--data-parallel-size-local 2:.* 1"),
+        ("--nnodes 32", "--nnodes 32:.*--data-parallel-size"),
+        ("--nnodes 2 --node-rank 2", "--node-rank 2:.*0 to 1"),
+        ("-dpb ray --headless", "--data-parallel-backend ray"),
         ("-dpn 16", "--data-parallel-rank 16:.*0 to 15"),
         (f"-dpl 8 -dpa {'a' * 70}", "--data-parallel-address a+: "),
     ],
@@ -128,6 +142,7 @@ def serve(clean_environment, tmp_path):
     """Run `serve` without starting anything. Return a head node's sources, or a worker node's role."""
     calls = []
     clean_environment.chdir(tmp_path)
+    clean_environment.setenv("STATE_DIRECTORY", str(tmp_path / "state"))
     clean_environment.setattr(
         "elastic_daemon.cli.commands.serve.run_serve", lambda sources, _: calls.append(sources) or 0
     )
@@ -191,3 +206,73 @@ def test_invalid_multinode_flag_reports_file_and_line(clean_environment, tmp_pat
 @pytest.mark.parametrize("extra_flags", ["", "-dph", "--headless", "-dph -dpr 2"])
 def test_settings_are_validated_after_applying_multinode_flags(clean_environment, extra_flags):
     assert run("config", *f"-dp 4 -dpl 2 -dpa 10.0.0.1 --hosts-key k --survive-hosts 1 {extra_flags}".split()) == 0
+
+
+GPUSTACK = "--data-parallel-backend ray -dp 2 --data-parallel-size-local 1 --enable-elastic-ep -dpa 10.0.0.1"
+
+
+@pytest.mark.parametrize(
+    ("line", "node", "expected"),
+    [
+        (GPUSTACK, None, (None, None, None, None)),
+        (GPUSTACK, RayNode("10.0.0.9", 4), ("ray", "10.0.0.1", 1, 1)),
+        ("-dpb ray -dp 16", RayNode("10.0.0.9", 8), ("ray", "10.0.0.9", 8, 8)),
+        ("-dpb ray -dp 4 -dpl 4 --elastic-ep-max-dp-size 6", RayNode("10.0.0.9", 6), ("ray", "10.0.0.9", 6, 6)),
+        ("-dpb ray -dp 2", RayNode("10.0.0.9", 0), ("ray", "10.0.0.9", 0, 1)),
+        ("-dpb ray -dp 8 --ranks-per-host 4", RayNode("10.0.0.9", 0), ("ray", "10.0.0.9", 0, 4)),
+    ],
+)
+def test_ray_backend_uses_the_cluster_if_there_is_one(serve, monkeypatch, line, node, expected):
+    monkeypatch.setattr(serve_or_config, "find_ray_node", lambda *_: node)
+    settings = serve(line).load().settings
+    address = settings.hosts_listen and settings.hosts_listen.removesuffix(f":{DEFAULT_RPC_PORT}")
+    assert (settings.agents, address, settings.local_ranks, settings.ranks_per_host) == expected
+    assert not {"ray", "-dpl", "--data-parallel-size-local"} & set(settings.vllm_flags)
+    if node is not None:
+        CertificateAuthority(settings.hosts_key)  # raises unless the key can sign the agents' certificates
+
+
+def test_unreachable_ray_address_is_a_failed_start(clean_environment):
+    clean_environment.setenv("RAY_ADDRESS", f"127.0.0.1:{find_free_ports(1)}")
+    assert run("config", "--data-parallel-backend", "ray") == 3
+
+
+def test_servers_on_one_machine_share_a_private_key(serve):
+    line = "-dp 2 --data-parallel-rank 0 --enable-fault-tolerance"
+    key = serve(line).load().settings.hosts_key
+    content = key.read_bytes()
+    assert stat.S_IMODE(key.stat().st_mode) == 0o600
+    assert serve(line).load().settings.hosts_key.read_bytes() == content
+    assert run("serve", *line.split(), "-dpa", "10.0.0.1") == 2, "other machines need a copy of the operator's key"
+
+
+@pytest.mark.parametrize(
+    ("line", "variable", "file"),
+    [
+        ("--elastic-ep-max-dp-size 6", "", ""),
+        ("--elastic_ep_max_dp=6", "", "max_ranks = 5"),
+        ("", "--elastic-ep-max-dp-size 6", "max_ranks = 5"),
+        ("--seed 1", "", "[vllm]\nelastic_ep_max_dp_size = 6"),
+        ("--max-ranks 6 --elastic-ep-max-dp-size 8", "", ""),
+    ],
+)
+def test_max_dp_size_is_max_ranks_from_every_source(serve, tmp_path, line, variable, file):
+    (tmp_path / "c.toml").write_text(file)
+    assert serve(f"{line} --config c.toml", ELASTIC_ENGINE_FLAGS=variable).load().settings.max_ranks == 6
+
+
+def test_daemon_settings_among_engine_flags_apply(serve):
+    settings = serve("", ELASTIC_ENGINE_FLAGS="-dp 2 --port 9000 --log-level DEBUG").load().settings
+    assert (settings.data_parallel_size, settings.port, settings.log_level) == (2, 9000, "debug")
+
+
+@pytest.mark.parametrize(("visible", "ids", "expected"), [("", "2,3", "2,3"), ("4,GPU-a,6", "2, 1", "6,GPU-a")])
+def test_device_ids_select_among_the_visible_gpus(serve, visible, ids, expected):
+    sources = serve("", CUDA_VISIBLE_DEVICES=visible, ELASTIC_ENGINE_FLAGS=f"--device-ids '{ids}'")
+    assert os.environ["CUDA_VISIBLE_DEVICES"] == sources.environ["CUDA_VISIBLE_DEVICES"] == expected
+
+
+@pytest.mark.parametrize("ids", ["0,0", "2", ""])
+def test_invalid_device_ids_are_refused(clean_environment, ids):
+    clean_environment.setenv("CUDA_VISIBLE_DEVICES", "4,5")
+    assert run("config", "--device-ids", ids) == 2

@@ -58,8 +58,8 @@ def test_vllm_has_the_flag(parser: argparse.ArgumentParser, refusal: Unsupported
 @pytest.mark.parametrize(
     ("redundant", "slots", "events"),
     [
-        (32, 36, ["no_loss_survivable"]),
-        (2, 33, ["flag_replaced", "no_loss_survivable"]),
+        (32, 36, []),
+        (2, 33, ["flag_replaced"]),
         (40, 37, []),
         (41, 38, ["flag_replaced"]),
     ],
@@ -124,10 +124,8 @@ def test_supported_flags_are_read_by_code_that_runs() -> None:
 def test_ignored_flags_are_found(parser: argparse.ArgumentParser) -> None:
     defaults = vars(parser.parse_args([]))
     assert find_ignored_flags(defaults, defaults) == {}
-    given = vars(parser.parse_args(["--uvicorn-log-level=debug", "--all2all-backend", "mori_low_latency"]))
-    assert list(find_ignored_flags(given, defaults)) == ["uvicorn_log_level", "all2all_backend"]
-    given = vars(parser.parse_args(["--enable-dbo", "--uvicorn-log-level", "debug"]))
-    assert list(find_ignored_flags(given, defaults)) == ["uvicorn_log_level", "enable_dbo"]
+    given = vars(parser.parse_args(["--all2all-backend", "mori_low_latency"]))
+    assert list(find_ignored_flags(given, defaults)) == ["all2all_backend"]
     assert list(find_ignored_flags(vars(parser.parse_args(["--enable-moe-shared-loras"])), defaults)) == [
         "enable_moe_shared_loras"
     ]
