@@ -88,13 +88,15 @@ class AuthRules:
         """
         path = scope["path"]
         if needs_admin(scope.get("method", "GET"), path):
-            is_open, key, hint = self.admin_key is not None, "an admin key", ADMIN_HINT
-        else:
-            is_public = path in PROBE_PATHS or not is_control_path(path) or is_dashboard_path(path)
-            is_open = is_public or self.loopback or self.has_key(get_authorization(Headers(scope=scope)))
-            key, hint = "an API key", "Start with --api-key"
-        if not is_open and (objection := await find_caller_objection(scope)) is not None:
-            return AuthFailure(403, f"this route requires {key}, because {objection}. {hint}")
+            if self.admin_key is None and (objection := await find_caller_objection(scope)) is not None:
+                return AuthFailure(403, f"this route requires an admin key, because {objection}. {ADMIN_HINT}")
+        elif not self.loopback and is_control_path(path) and not (path in PROBE_PATHS or is_dashboard_path(path)):
+            headers = Headers(scope=scope)
+            if self.has_key(get_authorization(headers)):
+                return None
+            # The user's own browser is a local caller too, even for a page that has rebound its name to loopback.
+            if not _names_loopback(headers) or await find_caller_objection(scope) is not None:
+                return AuthFailure(403, "this route requires an API key unless the caller is local. Use --api-key")
         return None
 
     def may_read_state(self, headers: Headers) -> bool:
@@ -124,7 +126,7 @@ class AuthRules:
         hosts = [host.lower() for host in headers.getlist("host")]
         sites = [site.lower() for site in headers.getlist("sec-fetch-site")]
         has_keys = bool(self.keys) or self.admin_key is not None
-        if not has_keys and not (len(hosts) == 1 and _is_loopback_authority(hosts[0])):
+        if not has_keys and not _names_loopback(headers):
             return AuthFailure(403, "without a key, control routes accept only localhost or a loopback address as Host")
         # Browsers send Sec-Fetch-Site even where they omit Origin, as for an image, and a page cannot forge it.
         if any(site not in ("same-origin", "none") for site in sites):
@@ -166,8 +168,10 @@ def _digest(key: str) -> bytes:
     return hashlib.sha256(key.encode("utf-8", "surrogateescape")).digest()
 
 
-def _is_loopback_authority(authority: str) -> bool:
+def _names_loopback(headers: Headers) -> bool:
+    """Return whether there is one Host header, with localhost or a loopback address."""
     try:
+        (authority,) = headers.getlist("host")
         name = urlsplit(f"//{authority}").hostname
     except ValueError:
         return False

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from elastic_daemon.cli import entrypoint
 from elastic_daemon.cli.arguments import make_parser
+from elastic_daemon.settings.vllm_flag_names import ALL_FLAGS
 from watchdog.cli import make_parser as watchdog_parser
 
 
@@ -37,36 +38,5 @@ def parse_command(line: str) -> argparse.Namespace:
     model = argv.pop(1) if argv[0] in entrypoint.VLLM_FLAG_COMMANDS and len(argv) > 1 and argv[1][0] != "-" else None
     args, rest = make_parser().parse_known_args(argv)
     assert not rest or argv[0] in entrypoint.VLLM_FLAG_COMMANDS, rest
-    assert not any(word.startswith("--") and word.partition("=")[0] not in VLLM_FLAGS for word in rest), rest
+    assert not any(word.startswith("--") and word.partition("=")[0] not in ALL_FLAGS for word in rest), rest
     return argparse.Namespace(**{**vars(args), "model": model or vars(args).get("model")})
-
-
-VLLM_FLAGS = {
-    "--max-model-len",
-    "--enable-auto-tool-choice",
-    "--tool-call-parser",
-    "--reasoning-parser",
-    "--max-num-batched-tokens",
-    "--enforce-eager",
-    "--gpu-memory-utilization",
-    "--quantization",
-    "--enable-lora",
-    "--lora-modules",
-    "--data-parallel-address",
-    "--data-parallel-hybrid-lb",
-    "--data-parallel-rpc-port",
-    "--data-parallel-size-local",
-    "--data-parallel-start-rank",
-    "--data-parallel-backend",
-    "--elastic-ep-max-dp-size",
-    "--enable-elastic-ep",
-    "--headless",
-    "--kv-offloading-size",
-    "--kv-transfer-config",
-    "--limit-mm-per-prompt",
-    "--max-num-seqs",
-    "--no-enable-prefix-caching",
-    "--speculative-config",
-    "--tensor-parallel-size",
-}
-"""The vLLM flags that examples use."""

@@ -5,7 +5,7 @@ flags, the model and the expert slots. The other stages run in other processes: 
 import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
 
 1. The command checks the daemon's own settings.
-   - The command line, with vLLM's multi-node flags: `cli/entrypoint.py`, `cli/commands/`.
+   - The command line, with vLLM's multi-node flags: `cli/entrypoint.py`, `cli/commands/`, `cluster/certificates.py`.
    - Sources, keys and certificates: `SettingsSources.load` in `settings/`. Ranges and conflicts: `settings/schema.py`.
      A reload repeats both: `head/supervisor/reload.py`.
 2. The master process and the supervisor check what they need to run.

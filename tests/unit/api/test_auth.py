@@ -48,22 +48,25 @@ OPERATOR_READS = (
 
 
 @pytest.fixture(autouse=True)
-def direct_local_caller(monkeypatch):
+def callers_by_address(monkeypatch):
     """These requests have no socket. test_local_caller.py has real ones."""
 
-    async def no_objection(scope):
-        return None
+    async def find_objection(scope):
+        return None if is_loopback(scope.get("client", ("127.0.0.1",))[0]) else "it is remote"
 
-    monkeypatch.setattr("elastic_daemon.api.auth.find_caller_objection", no_objection)
+    monkeypatch.setattr("elastic_daemon.api.auth.find_caller_objection", find_objection)
 
 
-def client(rules: AuthRules) -> httpx.AsyncClient:
+def client(rules: AuthRules, local: bool = False) -> httpx.AsyncClient:
+    """Return a client that is on another machine, unless the port is on loopback or `local` is set."""
+
     async def endpoint(request: Request) -> JSONResponse:
         return JSONResponse({"status": "ok", "secret": "layout"})
 
     methods = ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"]
     app = AuthMiddleware(Starlette(routes=[Route("/{path:path}", endpoint, methods=methods)]), rules)
-    return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost")
+    caller = ("127.0.0.1" if local or rules.loopback else "192.0.2.1", 1)
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app, client=caller), base_url="http://localhost")
 
 
 async def statuses(rules: AuthRules, key: str | None = None) -> dict[str, int]:
@@ -171,8 +174,6 @@ def _headers(names: dict[str, str]) -> dict[str, str]:
 def expected(rules: AuthRules, key: str | None, host: str, origin: str | None, content_type: str | None) -> int:
     """An independent implementation of the rules in docs/security.md."""
     loopback_host = host in LOOPBACK_HOSTS
-    if rules.admin_key is None and not rules.loopback:
-        return 403
     needed = [rules.admin_key] if rules.admin_key is not None else list(rules.keys)
     if needed and key not in needed:
         return 403 if key in rules.keys else 401
@@ -190,7 +191,7 @@ def expected(rules: AuthRules, key: str | None, host: str, origin: str | None, c
 async def test_operation_authorization_matrix(loopback: bool, keys: tuple[str, ...], admin_key: str | None) -> None:
     rules = AuthRules(keys, loopback, admin_key)
     seen = set()
-    async with client(rules) as http:
+    async with client(rules, local=True) as http:
         for key, host, origin_kind, content_type in itertools.product(
             (None, API_KEY, ADMIN_KEY, "wrong"),
             ("localhost:8000", "127.0.0.1:8000", "gpu-host:8000", "evil.example"),
@@ -208,13 +209,13 @@ async def test_operation_authorization_matrix(loopback: bool, keys: tuple[str, .
                 assert status == expected(rules, key, host, origin, content_type), (method, path, headers)
                 assert required is None or status in (401, 403)
                 seen.add(status)
-    closed = not loopback and admin_key is None
-    assert seen == ({403} if closed else {200, 403, 415} | ({401} if keys or admin_key else set()))
+    assert seen == {200, 403, 415} | ({401} if keys or admin_key else set())
 
 
 @pytest.mark.parametrize("path", OPERATION_PATHS)
 async def test_every_operation_path_is_protected(path: str) -> None:
     assert await operation_status(AuthRules((), loopback=False), path) == 403
+    assert await operation_status(AuthRules((API_KEY,), False), path, authorization=f"Bearer {API_KEY}") == 403
     keyed = AuthRules((API_KEY,), loopback=False, admin_key=ADMIN_KEY)
     assert await operation_status(keyed, path) == 401
     assert await operation_status(keyed, path, authorization=f"Bearer {API_KEY}") == 403
@@ -292,6 +293,9 @@ async def test_operator_reads(path: str) -> None:
 
     assert await read(AuthRules((), loopback=True)) == 200
     assert await read(AuthRules((), loopback=False)) == 403
+    async with client(AuthRules((), loopback=False), local=True) as http:
+        assert (await http.get(path)).status_code == 200
+        assert (await http.get(path, headers={"Host": "rebound.example"})).status_code == 403
     assert await read(AuthRules((), loopback=False, admin_key=ADMIN_KEY)) == 403
     assert await read(AuthRules((), loopback=False, admin_key=ADMIN_KEY), ADMIN_KEY) == 200
     keyed = AuthRules((API_KEY,), loopback=False, admin_key=ADMIN_KEY)
@@ -306,7 +310,7 @@ async def test_dashboard_files_are_public_but_its_data_is_not(rules: AuthRules) 
     for path in NON_DASHBOARD_PATHS:
         assert (rules.check("GET", path, anonymous) is None) is not bool(rules.keys), f"{path} is an ordinary path"
     for path in ("/placement", "/recoveries", "/totals", "/events"):
-        assert (rules.check("GET", path, anonymous) is None) is (rules.loopback and not rules.keys)
+        assert (await send_request(rules, "GET", path, {})).is_success is (rules.loopback and not rules.keys)
     assert await operation_status(rules, "/dashboard/main.js", host="evil.example") in (401, 403)
 
 
@@ -388,7 +392,7 @@ async def test_rejections_name_what_is_missing() -> None:
         text: str = error["message"]
         return text
 
-    assert "ELASTIC_ADMIN_KEY" in await reason(AuthRules((), loopback=False))
+    assert "ELASTIC_ADMIN_KEY" in await reason(AuthRules((), loopback=False), content_type="application/json")
     admin = AuthRules((API_KEY,), loopback=True, admin_key=ADMIN_KEY)
     assert "admin key" in (without_key := await reason(admin)) and "API key" not in without_key
     assert "admin key" in (api_key_only := await reason(admin, authorization=f"Bearer {API_KEY}"))

@@ -23,7 +23,7 @@ from elastic_daemon.controller.recovery.record import RecoveryPhase
 from elastic_daemon.controller.state import NEXT_PHASES, TERMINAL_PHASES, Phase
 from elastic_daemon.node.runtime.files import SOCKET_NAMES
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
+from elastic_daemon.settings.vllm_flag_names import ALL_FLAGS
 from scripts import cli_doc, config_doc, flags_doc, support_matrix_doc
 from tests.support.documented_commands import BENCH_SMOKE_ARGS, import_bench
 from tests.support.documents import CODE_BLOCK, DOCS, DOCUMENTS, ROOT, anchors, prose, spans
@@ -58,30 +58,6 @@ TOP_LEVEL_DIRS = (
 )
 DIRS_WITH_DOC_LINKS = ("elastic_daemon", "watchdog", "bench", "deploy", "systemd")
 
-VLLM_FLAGS_IN_PROSE = {
-    "--disable-uvicorn-access-log", "--hf-config-path", "--model-loader-extra-config",
-    "--enable-lora-embedding-modules",
-    "--attention-backend", "--attention-config", "--aux-output-config", "--code-revision", "--compilation-config",
-    "--cpu-offload-gb", "--cudagraph-metrics", "--data-parallel-address", "--data-parallel-rpc-port",
-    "--data-parallel-size-local", "--data-parallel-start-rank", "--disable-hybrid-kv-cache-manager",
-    "--prefix-caching-hash-algo", "--allowed-media-domains", "--long-prefill-token-threshold",
-    "--disable-log-stats", "--dp-sync-interval", "--ec-events-config", "--enable-eplb", "--enable-expert-parallel",
-    "--enable-log-requests", "--enable-lora", "--enable-server-load-tracking", "--enforce-eager", "--engram-config",
-    "--generation-config", "--gpu-memory-utilization", "--headless", "--hf-token", "--jit-monitor-verbose",
-    "--kernel-config", "--kv-offloading-backend", "--kv-transfer-config", "--load-format", "--lora-modules",
-    "--lora-target-modules", "--max-cpu-loras", "--max-model-len", "--max-num-active-seqs", "--max-num-queued-tokens",
-    "--max-num-scheduled-tokens", "--mm-encoder-only", "--mm-processor-cache-gb", "--mm-processor-kwargs",
-    "--moe-backend", "--no-enable-flashinfer-autotune", "--no-enforce-eager", "--no-numa-bind",
-    "--no-swa-bounded-replay", "--numa-bind", "--offload-group-size", "--otlp-traces-endpoint",
-    "--per-request-spec-decode-metrics", "--prefix-match-unit", "--revision", "--root-path", "--scheduling-policy",
-    "--stream-interval", "--tokenizer", "--tool-server", "--trust-remote-code", "--reasoning-parser",
-}  # fmt: skip
-"""vLLM flags that the manual mentions. Contract tests and vLLM's own parser check that they exist."""
-VLLM_FLAGS = {
-    *VLLM_FLAGS_IN_PROSE,
-    *flags_doc.tested_flags(),
-    *(refusal.option for refusal in (*UNSUPPORTED_FLAGS, *chain.from_iterable(UNSUPPORTED_BY_DEVICE.values()))),
-}
 OTHER_TOOLS_FLAGS = {
     *("--create", "--durations", "--hypothesis-profile", "--from-file", "--local-dir", "--no-deps"),
     *("--extra", "--extra-index-url", "--gpus", "--no-annotate", "--python-version", "--shm-size", "--stop-timeout"),
@@ -91,6 +67,7 @@ OTHER_TOOLS_FLAGS = {
         "--build-arg",
         "--labels",
         "--logs",
+        "--now",
         "--reset-then-reuse-values",
         "--secret",
         "--set",
@@ -186,7 +163,7 @@ def test_make_targets_exist(path: Path) -> None:
 
 @each_document
 def test_flags_exist(path: Path) -> None:
-    known = flags_doc.flags_of(make_parser(), watchdog_parser(), *bench_parsers()) | VLLM_FLAGS | OTHER_TOOLS_FLAGS
+    known = flags_doc.flags_of(make_parser(), watchdog_parser(), *bench_parsers()) | ALL_FLAGS | OTHER_TOOLS_FLAGS
     assert set(FLAG.findall(read(path))) - known == set()
 
 
@@ -195,7 +172,7 @@ def test_commands_use_their_own_flags(path: Path) -> None:
     commands = subcommands(make_parser())
     for line in code_lines(path):
         if match := re.match(r"(?:\S*/|\$ )?elastic-daemon ([a-z][a-z-]*)", line):
-            allowed = flags_doc.flags_of(commands[match[1]]) | (VLLM_FLAGS if match[1] == "serve" else set())
+            allowed = flags_doc.flags_of(commands[match[1]]) | (ALL_FLAGS if match[1] == "serve" else set())
             assert set(FLAG.findall(line.partition("#")[0])) <= allowed, line
 
 

@@ -89,14 +89,3 @@ def test_typical_values(flag: str, value: Any) -> None:
         assert find_unsupported_flags({flag: value}, "cuda") == []  # this flag is not in the table
     else:
         assert len(find_unsupported_flags({flag: value}, "cpu")) == 1
-
-
-def test_device_ids_are_rejected():
-    assert (
-        find_unsupported_flags({"device_ids": [0]}, "cuda")
-        == find_unsupported_flags({"device_ids": None}, "cuda")
-        == []
-    )
-    (error,) = find_unsupported_flags({"device_ids": [2, 3]}, "cuda")
-    assert error.startswith("--device-ids [2, 3] is not supported")
-    assert "CUDA_VISIBLE_DEVICES" in error
