@@ -49,7 +49,3 @@ class DaemonNotReady(DaemonError):
 
 class StaleEpoch(DaemonError):
     """The verdict is not for the daemon's current epoch."""
-
-
-class RasError(WatchdogError):
-    """NCCL RAS is unreachable, or its response was invalid."""

@@ -2,9 +2,7 @@
 
 import json
 import os
-import socketserver
 import sys
-import threading
 from dataclasses import asdict
 from pathlib import Path
 
@@ -12,47 +10,18 @@ from tests.e2e.cluster import Cluster, log_records
 from tests.simulated_cuda.protocol import FAULT_DIRECTORY_VARIABLE, GARBAGE_EVENT, MISUSE_EVENT, CollectiveFault
 
 
-class RasServer(socketserver.TCPServer):
-    """Answers the watchdog in place of NCCL RAS, whose default port may belong to another job on this machine."""
-
-    class Handler(socketserver.StreamRequestHandler):
-        def handle(self) -> None:
-            for line in self.rfile:
-                if b"STATUS" in line:
-                    self.server.num_queries += 1
-                    self.wfile.write(b'{"communicators": []}')
-                    return
-                self.wfile.write(b"OK\n")
-
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), self.Handler)
-        self.num_queries = 0
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def close(self) -> None:
-        self.shutdown()
-        self.server_close()
-
-
 class SimulatedCudaCluster(Cluster):
     """A `Cluster` that also fails if a rank made a call that would be unsafe on a GPU."""
 
     def __init__(self, runtime_dir: Path, *arguments: str, env: dict[str, str] | None = None, **options) -> None:
         assert os.environ.get("SIMULATED_CUDA"), "run `make test-newer STAGES=simulated_cuda`"
-        self.ras = RasServer()
         self._faults = runtime_dir.with_suffix(".faults")
         self._faults.mkdir()
-        simulation = {
-            "NCCL_RAS_ADDR": "{}:{}".format(*self.ras.server_address),
-            FAULT_DIRECTORY_VARIABLE: str(self._faults),
-        }
+        simulation = {FAULT_DIRECTORY_VARIABLE: str(self._faults)}
         super().__init__(runtime_dir, *arguments, env={**(env or {}), **simulation}, **options)
 
     def stop(self) -> None:
-        try:
-            super().stop()
-        finally:
-            self.ras.close()
+        super().stop()
         if sys.exc_info()[0] is None:
             misuses = log_records(self.log_path.read_text(), MISUSE_EVENT)
             assert not misuses, misuses[0]

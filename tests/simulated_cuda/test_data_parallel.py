@@ -64,7 +64,6 @@ def test_watchdog_finds_a_hung_rank_by_its_device_counters(cluster: SimulatedCud
     assert_correct_output(cluster, lambda: cluster.inject(hung, fault), prompts=FEW_PROMPTS)
     assert [(one["rank"], one["verdict"]) for one in cluster.events("verdict") if one["act"]] == [(2, "restart-rank")]
     assert [cluster.garbage(pid) for pid in survivors] == [[("all_gather", 2)]] * 2
-    cluster.wait_for(lambda: cluster.ras.num_queries)
     cluster.wait_until_ok(START_TIMEOUT_S)
     assert get_pids(cluster)[:2] == survivors
 

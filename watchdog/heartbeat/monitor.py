@@ -16,7 +16,7 @@ from watchdog.heartbeat.hang_detector import (
 from watchdog.heartbeat.layout import HeartbeatError, PageMissing, PageSnapshot, Phase, ProcessState, counter_diff
 from watchdog.heartbeat.progress import IntervalPolicy
 from watchdog.heartbeat.reader import HeartbeatReader
-from watchdog.nccl import RasMonitor, describe_nccl_error
+from watchdog.nccl import describe_nccl_error
 from watchdog.policy.tracker import HealthTracker
 from watchdog.policy.verdict import RankProgress
 from watchdog.system.logs import log
@@ -54,10 +54,8 @@ class _ChangeTimer:
 
 
 class HeartbeatMonitor:
-    def __init__(self, ras: RasMonitor | None = None) -> None:
+    def __init__(self) -> None:
         self._detector = FailureDetector()
-        self._ras = ras or RasMonitor()
-        self._unresponsive_pids: frozenset[int] = frozenset()  # per NCCL RAS, which may list healthy ranks too
         self._readers: dict[Path, HeartbeatReader] = {}
         self._logged_errors: dict[Path, str] = {}
         self._activity, self._progress = _ChangeTimer(), _ChangeTimer()
@@ -77,8 +75,6 @@ class HeartbeatMonitor:
                 pages[binding.incarnation] = page
         self.newest_epoch = max((page.epoch for page in pages.values()), default=0)
         findings = self._detector.observe(now, list(pages.values()), bindings.epoch or None, bindings.has_shared_gpu)
-        suspicious = any(finding.kind is FindingKind.HUNG for finding in findings)
-        self._unresponsive_pids = self._ras.unresponsive_pids(suspicious, now, self.newest_epoch)
         self._update_standstill(findings)
         self.statuses = []
         for binding in bindings.ranks:
@@ -90,7 +86,6 @@ class HeartbeatMonitor:
         for reader in self._readers.values():
             reader.close()
         self._readers.clear()
-        self._ras.close()
 
     def _drop_unbound(self, bindings: Bindings) -> None:
         paths = {binding.heartbeat for binding in bindings.ranks}
@@ -155,9 +150,8 @@ class HeartbeatMonitor:
         own = [finding for finding in findings if finding.incarnation == binding.incarnation]
         hung = next((finding for finding in own if finding.kind is FindingKind.HUNG and finding.confirmed), None)
         slow = next((finding for finding in own if finding.kind is FindingKind.STRAGGLER), None)
-        unresponsive = page is not None and page.pid in self._unresponsive_pids
         for signal, finding in (("hung", hung), ("straggler", slow)):
-            detail = _finding_detail(finding, unresponsive) if finding is not None else {}
+            detail = _finding_detail(finding) if finding is not None else {}
             tracker.set_rank_condition(binding, signal, finding is not None, now, **detail)
         error = None
         if page is not None and page.async_error and page.epoch == epoch and page.phase.serving:  # else an old group's
@@ -208,7 +202,7 @@ def _own_allowance_s(page: PageSnapshot) -> float:
     return _PHASE_TIMEOUTS_S.get(page.phase, 0.0) + page.allowance_ns / 1e9 * factor
 
 
-def _finding_detail(finding: Finding, unresponsive: bool) -> dict[str, Any]:
+def _finding_detail(finding: Finding) -> dict[str, Any]:
     detail: dict[str, Any] = {"reason": finding.reason.value, "epoch": finding.epoch}
     if finding.slowdown is not None:
         detail["slowdown"] = round(finding.slowdown, 2)
@@ -216,8 +210,6 @@ def _finding_detail(finding: Finding, unresponsive: bool) -> dict[str, Any]:
         detail |= {"seconds": round(finding.seconds, 2), "limit_s": round(finding.limit_s, 2)}
         if finding.nccl_witnesses:
             detail["nccl_errors_at_ranks"] = finding.nccl_witnesses
-        if unresponsive:
-            detail["nccl_unheard"] = True
     return detail
 
 

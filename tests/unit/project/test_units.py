@@ -21,7 +21,6 @@ from tests.support.command_parsers import parse_command
 from tests.support.documents import ROOT
 from tests.support.tools import require
 from tests.unit.project.installation import environment, make
-from watchdog import nccl
 from watchdog.service import TICK_INTERVAL_S
 from watchdog.system.logs import JOURNAL_SOCKET
 
@@ -169,14 +168,7 @@ def test_daemon_does_not_depend_on_the_watchdog_unit(installed: Path) -> None:
     assert not setting(installed, UNITS[0], "Requires")
 
 
-def test_watchdog_reaches_nccl_ras_and_only_loopback(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the address families, or in a private network, NCCL RAS would be unreachable."""
-    monkeypatch.delenv("NCCL_RAS_ADDR", raising=False)
-    monkeypatch.setattr(nccl, "read_nccl_conf", lambda _: {})
-    assert nccl.ras_address()[0] == "localhost", "localhost may be 127.0.0.1, ::1 or both"
-    [families] = setting(installed, UNITS[1], "RestrictAddressFamilies")
-    assert set(families.split()) == {"AF_UNIX", "AF_INET", "AF_INET6"}
-    assert not setting(installed, UNITS[1], "PrivateNetwork")
+def test_watchdog_reaches_only_loopback(installed: Path) -> None:
     assert setting(installed, UNITS[1], "IPAddressAllow") == ["localhost"]
     assert setting(installed, UNITS[1], "IPAddressDeny") == ["any"]
 

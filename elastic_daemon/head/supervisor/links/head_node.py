@@ -79,7 +79,7 @@ async def list_gpus(node: Node, settings: Settings, events: EventLog) -> None:
 
 
 async def simulate_gpus(node: Node, settings: Settings, tp_size: int) -> None:
-    """With `--device cpu`, create simulated GPUs for the spares, and for the ranks that the group may grow to. Raise StartError."""
+    """With `--device cpu`, create simulated GPUs for the largest group and the spares. Raise StartError."""
     if _has_gpus(settings, Device.CPU):
         ranks = settings.local_ranks or settings.data_parallel_size
         if settings.hosts_listen is None and (settings.autoscale is not AutoscaleMode.OFF or not settings.spare_gpus):

@@ -10,11 +10,6 @@ from watchdog.heartbeat.monitor import HeartbeatMonitor
 from watchdog.policy.verdict import Verdict
 
 
-class NoRas:
-    def unresponsive_pids(self, hang_suspected, now, epoch):
-        return frozenset()
-
-
 def idle(now):
     return {"phase": Phase.IDLE, "sequence": round(now * 20)}
 
@@ -29,7 +24,7 @@ def pausing(usual, start, end=math.inf, **announced):
 
 def simulate(tracker, rank_page, peer_page, inject, end):
     """Run for `end` seconds with rank 0 on GPU `a`. Return (time, verdict, signal) of enforced verdicts but hangs."""
-    heartbeats, enforced = HeartbeatMonitor(NoRas()), []
+    heartbeats, enforced = HeartbeatMonitor(), []
     for now in (tick / 10 for tick in range(10 * end)):
         heartbeats._read_page = lambda binding, now=now: PageSnapshot(
             binding.rank, binding.incarnation, 100 + binding.rank, 0, Granularity.DEVICE, epoch=1,
@@ -118,7 +113,7 @@ def test_wedged_gpu_is_excluded_when_its_rank_stalls_or_after_timeout(tmp_path, 
 
 
 def test_worker_node_excludes_wedged_gpu_only_after_timeout(tmp_path):
-    tracker, heartbeats, enforced = make_tracker(tmp_path), HeartbeatMonitor(NoRas()), []
+    tracker, heartbeats, enforced = make_tracker(tmp_path), HeartbeatMonitor(), []
     for now in range(30):
         heartbeats.observe(tracker.bindings, tracker, now)
         tracker.gpu_record("a").log.set_condition("driver_wedged", now >= 3, now)
