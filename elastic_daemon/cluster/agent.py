@@ -25,7 +25,6 @@ from elastic_daemon.controller.nodes.head_failover import ReplicatedState
 from elastic_daemon.controller.protocol import Identity
 from elastic_daemon.errors import ConfigError, ElasticError, StartError
 from elastic_daemon.node.kv_pool.directory import PoolDirectory
-from elastic_daemon.node.network import get_interface_address
 from elastic_daemon.node.node import Node, NodeConfig
 from elastic_daemon.node.processes.launcher import ZygoteProcess, become_subreaper, reap_orphans
 from elastic_daemon.node.runtime.directory import RuntimeDir
@@ -74,15 +73,12 @@ class AgentConfig:
     watchdog_flags: tuple[str, ...] = ()
     drain_timeout_s: float = 0.0  # for the ranks' requests and experts to move away after a stop signal
     head_timeout_s: float | None = None  # None: as the head says
-    hosts_key: Path | None = None
 
     def for_node(self, runtime_dir: Path) -> NodeConfig:
         # The quarantine of real GPUs must survive a reboot, so they use the watchdog's default state directory.
         simulated = () if self.device is Device.CUDA else ("--state-dir", str(runtime_dir / "state"), "--simulated")
         options = *simulated, *self.watchdog_flags
-        return NodeConfig(
-            self.device, WatchdogMode.SPAWN, options, lambda: get_interface_address(self.interface), self.hosts_key
-        )
+        return NodeConfig(self.device, WatchdogMode.SPAWN, options)
 
 
 class Agent:

@@ -32,7 +32,6 @@ from elastic_daemon.controller.recovery.collective_faults import CollectiveFault
 from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
 from elastic_daemon.controller.recovery.supervisor_failover import Failover
 from elastic_daemon.controller.scaling.autoscaler import Autoscaler
-from elastic_daemon.controller.scaling.kv_transfers import KvTransfers
 from elastic_daemon.controller.scaling.operations import OperationManager
 from elastic_daemon.controller.scaling.planned_changes import PlannedChanges
 from elastic_daemon.controller.shutdown import EXIT_BAD_CONFIG, EXIT_STOPPED, REASON_DRAIN_TIMEOUT, Shutdown
@@ -61,13 +60,12 @@ class Controller:
         self.respread = respread = RespreadManager(core, experts, capacity.gpus)
         self.coordinator = RecoveryCoordinator(core, shutdown, frontend, experts, suspects, capacity, respread)
         self.faults = CollectiveFaultHandler(core, suspects, capacity, self.coordinator)
-        self.transfers = KvTransfers(core, capacity.gpus)
-        self.planned = PlannedChanges(core, suspects, capacity, respread, self.coordinator, self.transfers)
+        self.planned = PlannedChanges(core, suspects, capacity, respread, self.coordinator)
         self.enforcer = VerdictEnforcer(core, suspects, capacity, self.coordinator, self.faults, self.planned)
         self.operations = OperationManager(core, shutdown, experts, capacity, self.coordinator, self.planned)
         self.corruption = CorruptionHandler(core, shutdown, experts, suspects, capacity, self.coordinator, self.planned)
         self.checks = IntegrityChecks(core, suspects, capacity, self.corruption, self.planned)
-        self.reporter = StatusReporter(core, frontend, experts, suspects, capacity, self.coordinator, self.transfers)
+        self.reporter = StatusReporter(core, frontend, experts, suspects, capacity, self.coordinator)
         self.node_drains = NodeDrains(core, shutdown, capacity, self.coordinator, self.planned)
         self.replacer = replacer = NodeReplacer(core, capacity)
         self.readiness = NodeReadiness(core, capacity, respread, self.planned, replacer, self.reporter)
@@ -139,7 +137,6 @@ class Controller:
 
     def _flush(self) -> tuple[p.Action, ...]:
         """Return the pending actions, preceded by the snapshot so that a supervisor crash cannot undo them."""
-        self.transfers.advance()  # here, because the last step of a reconciliation can still interrupt the group
         return (*self.failover.save_if_changed(), *self.core.flush())
 
     # Queries
@@ -289,8 +286,6 @@ class Controller:
                 self.replacer.on_response(event)
             case p.SpreadPlanned():
                 self.respread.on_planned(event, is_stable=self.planned.is_stable)
-            case p.KvTransferred():
-                self.transfers.on_transferred(event)
             case p.GpuReleased():
                 self.capacity.release_gpu(event.uuid)
                 self.checks.on_released(
@@ -421,8 +416,6 @@ class Controller:
             self.respread.store_single_copies()
         if due(Deadline.HOST_COPY_RETRY, now):
             self.respread.retry_host_copies()
-        if ranks := due(Deadline.KV_TRANSFER, now):
-            self.transfers.on_timeout(ranks)
         if due(Deadline.DEPARTURE_CHECK, now):
             self.planned.on_check_ended()
         if due(Deadline.DEPARTURE, now):

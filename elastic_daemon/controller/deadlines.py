@@ -42,7 +42,6 @@ class Deadline(StrEnum):
     EXCLUSION = "the exclusion of a GPU"
     HOST_COPY = "the delay before copying experts to host memory"
     HOST_COPY_RETRY = "copies of experts in host memory"
-    KV_TRANSFER = "KV blocks to reach another node"
     DEPARTURE = "ranks to drain"
     DEPARTURE_CHECK = "the integrity check before ranks leave"
     NODE_REPLACEMENT = "the delay before evicting a node"

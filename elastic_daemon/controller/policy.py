@@ -47,7 +47,6 @@ class Policy:
     max_start_attempts: int = 3  # consecutive failures before startup or an operation fails, or a GPU is barred
     drain_timeout_s: float = 30.0  # after this, a rank with a `drain` verdict leaves regardless
     shrink_grace_s: float = 120.0  # how long an automatic shrink waits for requests that cannot move
-    kv_transfer_timeout_s: float = 30.0  # for a departing rank's KV blocks to reach another node
     spread_delay_s: float = 0.5  # between a group change and its respread, so that requests go first
     spread_timeout_s: float = 60.0
     host_copy_retry_s: float = 5.0  # before missing host copies are requested again; doubles until the group changes

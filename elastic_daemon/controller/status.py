@@ -12,7 +12,6 @@ from elastic_daemon.controller.membership import SERVING_STATES, RankState, Stat
 from elastic_daemon.controller.placement import survivable_losses
 from elastic_daemon.controller.protocol import HealthSnapshot, MembershipSnapshot, Publish, RankHealth, RecoveryKind
 from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
-from elastic_daemon.controller.scaling.kv_transfers import KvTransfers
 from elastic_daemon.controller.state import COMPUTING_PHASES, STEPPING_PHASES, ControllerState, Phase
 
 
@@ -26,7 +25,6 @@ class StatusReporter:
     _suspects: SuspectTracker
     _capacity: CapacityManager
     _coordinator: RecoveryCoordinator
-    _transfers: KvTransfers
     _published_status: Status | None = None
     has_served: bool = False  # the endpoint has served at some time
     runtime_dir_error: str | None = None  # set if clients cannot reach the daemon at the usual path
@@ -132,6 +130,7 @@ class StatusReporter:
         self.has_served = self.has_served or status in (Status.OK, Status.DEGRADED)
         draining = tuple(record.identity for record in core.ranks.in_states(RankState.DRAINING))
         is_stopping = core.admission_closed and core.phase is not Phase.EXITED
+        pooled = core.ranks.members if core.policy.kv_pool else ()
         membership = MembershipSnapshot(
             epoch=core.epoch,
             status=status,
@@ -143,8 +142,7 @@ class StatusReporter:
             finishing=core.admission_closed and core.phase in COMPUTING_PHASES,
             left_s=self._time_left(Deadline.SHUTDOWN_DRAIN) if is_stopping else None,
             patience_s=self._drain_grace_s if draining else 0.0,
-            transferring_kv=self._transfers.is_running,
-            pool_nodes=self._transfers.pool_nodes(),
+            pool_nodes={r.incarnation: self._capacity.gpus.rank_node(r.rank) for r in pooled},
             cache_generation=core.cache_generation,
             distrusted_since=core.distrusted_since,
             weights=core.weights.target_digest,

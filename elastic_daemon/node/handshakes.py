@@ -3,7 +3,6 @@
 import contextlib
 import select
 import socket
-import ssl
 from collections.abc import Callable
 from typing import Final, Self
 
@@ -17,16 +16,11 @@ class HandshakeListener[ResultT]:
     """Listens on a free port of `address`. Clients must send first.
 
     `shake` advances a connection's handshake whenever data has arrived, and returns its result. It raises
-    BlockingIOError or SSLWantReadError if it needs more, and another OSError to refuse. `wrap` prepares a new socket.
+    BlockingIOError if it needs more, and another OSError to refuse.
     """
 
-    def __init__(
-        self,
-        address: str,
-        shake: Callable[[socket.socket], ResultT],
-        wrap: Callable[[socket.socket], socket.socket] = lambda connection: connection,
-    ) -> None:
-        self._shake, self._wrap = shake, wrap
+    def __init__(self, address: str, shake: Callable[[socket.socket], ResultT]) -> None:
+        self._shake = shake
         self._listener = socket.create_server((address, 0), backlog=socket.SOMAXCONN)
         self._listener.setblocking(False)
         with contextlib.suppress(OSError):  # some sandboxes lack it
@@ -66,10 +60,6 @@ class HandshakeListener[ResultT]:
 
     def _add(self, connection: socket.socket) -> None:
         connection.setblocking(False)
-        try:
-            connection = self._wrap(connection)
-        except OSError:
-            return connection.close()
         self._pending[fd := connection.fileno()] = connection
         self._advance(fd)
         if len(self._pending) > MAX_PENDING:
@@ -78,7 +68,7 @@ class HandshakeListener[ResultT]:
     def _advance(self, fd: int) -> None:
         try:
             result = self._shake(self._pending[fd])
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError:
             pass
         except OSError:
             self._pending.pop(fd).close()

@@ -7,7 +7,6 @@ the agent relays for a worker node's.
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -20,7 +19,6 @@ from elastic_daemon.node.adapter_files import AdapterFiles
 from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, is_checkpoint_cached, list_weight_files
 from elastic_daemon.node.checkpoint_watch import watch_checkpoint
 from elastic_daemon.node.expert_copies.store import CopyStore
-from elastic_daemon.node.kv_pool.endpoint import KvEndpoint
 from elastic_daemon.node.kv_pool.manager import NodePool, PoolSnapshot
 from elastic_daemon.node.processes.launcher import ZygoteClient, ZygoteHandle
 from elastic_daemon.node.ranks import RankProcesses
@@ -53,13 +51,9 @@ EXIT_TIMEOUT_S: Final = 3.0
 
 @dataclass(frozen=True)
 class NodeConfig:
-    """Other nodes send KV blocks to `get_address()`, and authenticate with `hosts_key`."""
-
     device: Device
     watchdog: WatchdogMode
     watchdog_options: tuple[str, ...]
-    get_address: Callable[[], str]
-    hosts_key: Path | None = None
     runs_ranks: bool = True  # False for a head whose ranks all run on other nodes
 
 
@@ -113,9 +107,6 @@ class Node:
         self.watchdog = WatchdogProcess(config.watchdog, runtime.path, config.watchdog_options, events)
         pool = None if snapshot is None else snapshot.kv_pool
         self.kv_pool = NodePool(runtime, events, lambda: self.ranks.pids, owner.are_moves_pending, pool)
-        self._kv_endpoint = KvEndpoint(
-            config.get_address, config.hosts_key, runtime, lambda: self.kv_pool.rank_bytes, owner.report
-        )
         self.copies = CopyStore(runtime, owner.report)
         self._adapters = AdapterFiles(runtime, owner.report, owner.check_runtime_dir)
         self._checkpoint = ResidentCheckpoint()
@@ -251,8 +242,6 @@ class Node:
                 self.watchdog_handler.release_gpu(gpu)
             case m.KnownCopies():
                 self.copies.update(command)
-            case m.ReceiveKv() | m.SendKv():
-                self._tasks.spawn(self._kv_endpoint.handle(command))
             case m.KeepAdapterFiles() | m.ReadAdapterFile() | m.WriteAdapterFile():
                 self._tasks.spawn(self._adapters.handle(command))
             case m.PrefetchCheckpoint():

@@ -22,7 +22,7 @@ WARNING_EVENTS: Final = frozenset({
     "regroup_failed", "reload_failed", "runtime_dir_lost", "spread_late", "standstill", "start_outlasts_hold",
     "supervisor_replaced", "supervisor_stalled", "target_ignored", "verdict", "verdict_reconsidered",
     "verdict_refused", "watchdog_down", "leader_deposed", "kubernetes_api_failed", "host_leave_refused",
-    "host_eviction_refused", "host_not_replaced", "kv_transfer_abandoned", "autoscale_blocked", "audit_inconclusive",
+    "host_eviction_refused", "host_not_replaced", "autoscale_blocked", "audit_inconclusive",
     "weights_differ", "no_loss_survivable",
     "non_finite_logits", "head_deposed", "lease_overdue", "checkpoint_status",
 })  # fmt: skip

@@ -104,10 +104,9 @@ class Membership:
     While the group is not serving, requests are held if `hold` is set, and otherwise refused with `reason`. `ranks` and
     `ready_responses` map each incarnation to its rank and its `EngineHandshake` response. `draining` members hand their
     requests to the others, and may keep them for `drain_grace_s` while the others are full. The set can change within
-    an epoch. They keep all requests while `transferring_kv`. `pool_nodes` maps each incarnation to the nodes whose KV
-    pool has its blocks, starting with its own, and is empty without the pool. When `cache_generation` changes, the
-    ranks have dropped all cached blocks because of corruption, which may have changed tokens since the Unix time
-    `distrusted_since`. `weights` identifies the served weights, and is empty until the first group has formed.
+    an epoch. `pool_nodes` maps each incarnation to its node, and is empty without the KV pool. When `cache_generation`
+    changes, the ranks have dropped all cached blocks because of corruption, which may have changed tokens since the
+    Unix time `distrusted_since`. `weights` identifies the served weights, and is empty until a group has formed.
     """
 
     epoch: int
@@ -118,8 +117,7 @@ class Membership:
     ready_responses: dict[int, str]
     draining: frozenset[int] = frozenset()
     drain_grace_s: float = 0.0
-    transferring_kv: bool = False
-    pool_nodes: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    pool_nodes: dict[int, str] = field(default_factory=dict)
     cache_generation: int = 0
     distrusted_since: float = 0.0
     weights: str = ""

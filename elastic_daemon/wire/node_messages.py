@@ -79,28 +79,6 @@ class KnownCopies:
 
 
 @dataclass(frozen=True)
-class ReceiveKv:
-    """Wait for the KV blocks of `incarnation`, and stop after `timeout_s`. The replies name the `transfer`:
-    `KvPortOpened`, and then `KvTransferEnded`."""
-
-    transfer: str
-    incarnation: int
-    timeout_s: float
-
-
-@dataclass(frozen=True)
-class SendKv:
-    """Send the KV blocks of the running requests of `incarnation` to `address` and `port`, within `timeout_s`. The
-    only reply is a `KvTransferEnded` for the `transfer`, if the destination cannot be reached."""
-
-    transfer: str
-    incarnation: int
-    address: str
-    port: int
-    timeout_s: float
-
-
-@dataclass(frozen=True)
 class KeepAdapterFiles:
     """Ranks need the LoRA adapters with these `digests`, and no others. Each `call` gets an `AdapterFileReply`."""
 
@@ -130,8 +108,8 @@ class WriteAdapterFile:
 
 AdapterFileCommand = KeepAdapterFiles | ReadAdapterFile | WriteAdapterFile
 NodeCommand = (
-    StartRank | KillRank | WatchLifeline | FenceEpoch | ReleaseGpu | PrefetchCheckpoint | KnownCopies | ReceiveKv
-    | SendKv | AdapterFileCommand
+    StartRank | KillRank | WatchLifeline | FenceEpoch | ReleaseGpu | PrefetchCheckpoint | KnownCopies
+    | AdapterFileCommand
 )  # fmt: skip
 
 
@@ -200,25 +178,6 @@ class CheckpointStatus:
 
 
 @dataclass(frozen=True)
-class KvPortOpened:
-    """The destination of the `transfer` listens at `address` and `port`, for one connection with the nodes' key."""
-
-    transfer: str
-    address: str
-    port: int
-
-
-@dataclass(frozen=True)
-class KvTransferEnded:
-    """The `transfer` stored this many `blocks`, of `size` bytes in all. `error` is null unless it was cut short."""
-
-    transfer: str
-    blocks: int = 0
-    size: int = 0
-    error: str | None = None
-
-
-@dataclass(frozen=True)
 class AdapterFileReply:
     """The result of a `call`: the `digests` that the node has, the `data` of a file of this `size`, or an `error`."""
 
@@ -231,5 +190,5 @@ class AdapterFileReply:
 
 NodeReport = (
     DownloadProgress | RankForked | RankForkFailed | RankExited | RankReaped | EpochFenced | NodeGpus | NodeVerdict
-    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | KvPortOpened | KvTransferEnded | AdapterFileReply
+    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | AdapterFileReply
 )  # fmt: skip

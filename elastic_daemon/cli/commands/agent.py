@@ -108,7 +108,6 @@ def join_head_node(
     timeouts = min(options.drain_timeout_s, FOREVER_S), options.head_timeout_s
     config = AgentConfig(
         name, __version__, settings.device, ranks, interface, options.once, settings.watchdog_flags, *timeouts,
-        hosts_key=settings.hosts_key,
     )  # fmt: skip
     drain_timeout_s = min(settings.shutdown_timeout, FOREVER_S)
     clients = ClientPorts(

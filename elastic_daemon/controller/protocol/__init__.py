@@ -28,7 +28,6 @@ from elastic_daemon.controller.protocol.actions import (
     StoreBarred,
     StoreExperts,
     StoreTarget,
-    TransferKv,
 )
 from elastic_daemon.controller.protocol.base import (
     DRAFT_PREFIX,
@@ -62,7 +61,6 @@ from elastic_daemon.controller.protocol.events import (
     GpuSeen,
     GpusSeen,
     HostLost,
-    KvTransferred,
     LoadCounted,
     LoadSampled,
     NodeLeaving,
@@ -143,7 +141,6 @@ __all__ = [
     "Incident",
     "KillFrontend",
     "KillRank",
-    "KvTransferred",
     "Layout",
     "LeaveRefused",
     "LoadCounted",
@@ -206,7 +203,6 @@ __all__ = [
     "TelemetryVerdict",
     "Tick",
     "Tokens",
-    "TransferKv",
     "VerdictKind",
     "WatchdogEvent",
     "WeightFile",

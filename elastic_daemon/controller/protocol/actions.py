@@ -156,9 +156,7 @@ class MembershipSnapshot:
     finishing: bool = False  # the daemon is stopping, and the group still computes the remaining requests
     left_s: float | None = None  # during a shutdown, the time that the remaining requests have
     patience_s: float = 0.0  # how long requests may stay on draining ranks while the others have no capacity
-    transferring_kv: bool = False  # the `draining` ranks keep their requests until a `TransferKv` has ended
-    pool_nodes: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
-    """By incarnation, the nodes whose KV pool has its blocks, starting with its own. Empty without the pool."""
+    pool_nodes: Mapping[int, str] = field(default_factory=dict)  # each incarnation's node; empty without the KV pool
     cache_generation: int = 0  # increases when corruption is found, which invalidates all cached KV blocks
     distrusted_since: float = 0.0  # the Unix time from which that corruption may have changed tokens
     weights: str = ""  # the digest of the served weights, once the first group has formed
@@ -202,18 +200,6 @@ class PlanSpread:
     hosts: Mapping[int, str] | None  # each rank's node; None on a single node
     tokens: Tokens | None = None  # see `LoadCounted`
     excesses: tuple[float, ...] | None = None  # see `LoadCounted`
-
-
-@dataclass(frozen=True)
-class TransferKv:
-    """Copy a draining rank's KV blocks from the pool of node `source` to that of `destination` within `timeout_s`, and
-    respond with `KvTransferred`. The head node's name is empty."""
-
-    rank: int
-    incarnation: int
-    source: str
-    destination: str
-    timeout_s: float
 
 
 @dataclass(frozen=True)
@@ -280,7 +266,6 @@ Action = (
     | RankAction
     | CheckFinished
     | PlanSpread
-    | TransferKv
     | StartFrontend
     | KillFrontend
     | Publish

@@ -338,14 +338,6 @@ class LoadSampled:
     itl_s: float | None = None
 
 
-@dataclass(frozen=True)
-class KvTransferred:
-    """A `TransferKv` has ended, whether or not all blocks arrived."""
-
-    rank: int
-    incarnation: int
-
-
 class VerdictKind(StrEnum):
     """The watchdog's verdicts, in order of severity."""
 
@@ -548,7 +540,6 @@ Event = (
     | CopiesListed
     | RuntimeDirLost
     | SpreadPlanned
-    | KvTransferred
     | LoadSampled
     | Tick
     | Stalled

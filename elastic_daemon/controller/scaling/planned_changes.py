@@ -16,7 +16,6 @@ from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts.respread import RespreadManager
 from elastic_daemon.controller.membership import RankRecord, RankState
 from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
-from elastic_daemon.controller.scaling.kv_transfers import KvTransfers
 from elastic_daemon.controller.state import SETTLED_PHASES, ControllerState, Phase
 
 CHECK_TIMEOUT_S = 15.0
@@ -69,7 +68,6 @@ class PlannedChanges:
     _capacity: CapacityManager
     _respread: RespreadManager
     _coordinator: RecoveryCoordinator
-    _transfers: KvTransfers
     departure: Departure | None = None  # at most one runs at a time
 
     @property
@@ -128,7 +126,6 @@ class PlannedChanges:
             departure.deadline = deadline
             core.deadlines.arm(Deadline.DEPARTURE, deadline)
         if (added or is_sooner) and core.phase is Phase.SERVING:
-            self._transfers.start()
             core.publish()
 
     @property

@@ -218,7 +218,7 @@ class ElasticClient(ZmqEngineClient):
             ready_response = membership.ready_responses[incarnation]
             self.ledger.loads[incarnation].capacity = _parse_capacity(ready_response, self.vllm_config)
         for incarnation in membership.ranks:
-            self.ledger.loads[incarnation].pool_nodes = membership.pool_nodes.get(incarnation, ())
+            self.ledger.loads[incarnation].pool_node = membership.pool_nodes.get(incarnation)
         is_new_generation = membership.cache_generation != self._membership.cache_generation
         self._set_membership(membership)
         given_up, culprits = self._on_ranks_lost(gone) if gone else ((), ())
@@ -290,7 +290,7 @@ class ElasticClient(ZmqEngineClient):
     def _continue_drain(self) -> dict[int, int] | None:
         """Move requests off draining ranks. Once none are left, return how many were moved from each rank."""
         drain, membership = self._drain, self._membership
-        if drain is None or membership.transferring_kv:
+        if drain is None:
             return None
         if in_grace_period := time.monotonic() < drain.deadline:
             moves = migrate_from_draining(self.ledger, membership.draining, membership.target_ranks)

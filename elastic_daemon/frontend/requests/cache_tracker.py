@@ -73,7 +73,7 @@ class CacheTracker:
         """Return the nodes whose KV pool presumably has most of a request's blocks."""
         if entry.owner is None or entry.num_tokens < self._min_pooled_tokens:
             return entry.cache.pool_nodes
-        nodes = self._loads[entry.owner].pool_nodes
+        nodes = () if (node := self._loads[entry.owner].pool_node) is None else (node,)
         if not entry.load.num_prefill_tokens:
             return frozenset(nodes)
         return entry.cache.pool_nodes or frozenset(() if entry.load.queue_key else nodes)

@@ -50,7 +50,7 @@ class RankLoad:
     """The front end's estimate of one rank's load."""
 
     capacity: RankCapacity | None = None
-    pool_nodes: tuple[str, ...] = ()  # the nodes whose KV pool has the rank's blocks, starting with its own
+    pool_node: str | None = None  # the node whose KV pool the rank uses
     requests: int = 0
     prefill_backlog: int = 0
     """The tokens of requests that have no token from this rank yet, including prefix cache hits."""
@@ -75,7 +75,7 @@ class RankLoad:
 
     def is_on(self, nodes: Collection[str]) -> bool:
         """Return True if the rank reads the KV pool of one of `nodes`."""
-        return bool(self.pool_nodes) and self.pool_nodes[0] in nodes
+        return self.pool_node in nodes
 
     def cache_prefix(self, prefix: PrefixKeys) -> list[int]:
         """Record that the rank caches a request's tokens, and return the keys that are new."""

@@ -67,8 +67,6 @@ class ActionExecutor:
                 links.nodes.kill_rank((action.rank, action.incarnation), action.dump_stacks)
             case p.PlanSpread():
                 links.tasks.spawn(self._plan_respread(action))
-            case p.TransferKv():
-                links.transfers.start(action)
             case p.Publish():
                 links.frontend.publish(action.membership)
             case p.StartFrontend():

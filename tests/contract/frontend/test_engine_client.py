@@ -560,7 +560,7 @@ async def test_parked_rank_gauges_fall_on_abort(harness):
 
 
 async def serve_with_pool(harness: Harness, ranks: dict[int, int], **fields) -> MembershipResult:
-    ready, nodes = dict.fromkeys(ranks, ""), dict.fromkeys(ranks, ("",))
+    ready, nodes = dict.fromkeys(ranks, ""), dict.fromkeys(ranks, "")
     return await harness.client.apply_membership(
         Membership(harness.epoch, True, True, "", ranks, ready, pool_nodes=nodes, **fields)
     )
@@ -587,10 +587,8 @@ async def continue_on_b(harness: Harness, num_tokens: int) -> EngineCoreOutput:
     return output
 
 
-async def test_drain_waits_for_the_transfer_and_then_for_the_load(harness: Harness) -> None:
+async def test_drain_waits_for_the_load(harness: Harness) -> None:
     await start_long_request(harness, 7)
-    await serve_with_pool(harness, RANKS, draining=frozenset({A}), transferring_kv=True)
-    assert harness.client.rebalance() == MembershipResult() and harness.client.ledger.count_owned(A) == 1
     assert await serve_with_pool(harness, RANKS, draining=frozenset({A})) == MembershipResult()
     assert harness.client.ledger.num_resuming == 1
     assert (await continue_on_b(harness, 1001)).prefill_stats is None

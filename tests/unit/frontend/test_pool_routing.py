@@ -15,7 +15,7 @@ def make_ledger(tokens=LONG, *, pool=True, has_output=True):
     ledger = Ledger(min_pooled_tokens=256)
     for incarnation, node in {GONE: "a", FAR: "b", NEAR: "a"}.items():
         load = ledger.loads[incarnation]
-        load.capacity, load.pool_nodes = RankCapacity(4, 512, 100_000), (node,) if pool else ()
+        load.capacity, load.pool_node = RankCapacity(4, 512, 100_000), node if pool else None
     ledger.admit("other", None, NEAR, 1000)
     ledger.admit("r", None, GONE, tokens)
     if has_output:
@@ -74,15 +74,8 @@ def test_unfinished_prefill_prefers_its_node_but_counts_in_full(move):
     assert (entry.owner, entry.cache.num_cached_tokens) == (NEAR, 0)
 
 
-def test_request_follows_its_transferred_blocks():
-    ledger = make_ledger()
-    ledger.loads[GONE].pool_nodes = "c", "a"
-    entry = drain(ledger)
-    assert entry.owner == NEAR and entry.cache.is_restoring
-
-
 def test_blocks_stay_on_their_node_if_the_next_owner_dies_before_a_token():
     ledger = make_ledger()
-    ledger.loads[4].pool_nodes = ("b",)
+    ledger.loads[4].pool_node = "b"
     assert kill(ledger, [4]).owner == 4
     assert kill(ledger).owner == NEAR

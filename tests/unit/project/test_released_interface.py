@@ -50,7 +50,7 @@ REMOVED = {
     "elastic-daemon upgrade": "elastic-daemon upgrade",
     "POST /upgrade": "POST /upgrade",
     **{name: name for name in ("upgrade_failed", "restart_in_full", "settings_ignored")},
-    "nccl_ras_unavailable": "nccl_ras_unavailable",
+    **{name: name for name in ("nccl_ras_unavailable", "kv_transferred", "kv_transfer_abandoned")},
     "lib/elastic-daemon/end-leftovers": "end-leftovers",
 }
 """Each removed name, as `missing` reports it, and a word of its upgrade step."""

@@ -18,7 +18,6 @@ from elastic_daemon.head.supervisor.links.agents import AgentLinks
 from elastic_daemon.head.supervisor.links.frontend import FrontendLink, make_frontend_settings
 from elastic_daemon.head.supervisor.links.frontend_process import FrontendProcess
 from elastic_daemon.head.supervisor.links.head_node import HeadNodeOwner, make_node_config
-from elastic_daemon.head.supervisor.links.kv_transfers import KvTransferCoordinator
 from elastic_daemon.head.supervisor.links.master import MasterLink
 from elastic_daemon.head.supervisor.links.node_reports import NodeReports
 from elastic_daemon.head.supervisor.links.nodes import NodeLink, NodeLinks
@@ -50,7 +49,6 @@ class Links:
     frontend: FrontendLink
     ranks: RankLinks
     verdicts: VerdictIntake
-    transfers: KvTransferCoordinator
     adapters: AdapterChanges
     head_node: Node
     frontend_process: FrontendProcess
@@ -103,11 +101,10 @@ def build_links(
     )
     ranks = RankLinks(frontend, nodes, roster.barrier, metrics, loop.dispatch, settings.log_level)
     verdicts = VerdictIntake(events, metrics, loop.health_snapshot, loop.dispatch, frontend.report_gpu_fault)
-    transfers = KvTransferCoordinator(nodes.send, events, loop.dispatch)
     frontend.adapters = None if predecessor is None else predecessor.adapters
     adapters = AdapterChanges(get_settings, runtime, events, roster, nodes, frontend, ranks, lambda: node)
     progress, on_file = systemd.report_progress, adapters.copies.on_reply
-    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, transfers, progress, events, on_file)
+    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, progress, events, on_file)
 
     owner = HeadNodeOwner(loop, reports, master, settings.runtime_dir)
     saved_node = None if predecessor is None else predecessor.node
@@ -141,7 +138,6 @@ def build_links(
         frontend=frontend,
         ranks=ranks,
         verdicts=verdicts,
-        transfers=transfers,
         adapters=adapters,
         head_node=node,
         frontend_process=frontend_process,

@@ -259,7 +259,6 @@ class FrontendLink:
                 ready_responses={incarnation: self._ready_responses[incarnation] for incarnation in ranks},
                 draining=frozenset(incarnation for _, incarnation in snapshot.draining),
                 drain_grace_s=snapshot.patience_s,
-                transferring_kv=snapshot.transferring_kv,
                 pool_nodes=dict(snapshot.pool_nodes),
                 cache_generation=snapshot.cache_generation,
                 distrusted_since=snapshot.distrusted_since,

@@ -59,9 +59,7 @@ class HeadNodeOwner:
 
 
 def make_node_config(settings: Settings) -> NodeConfig:
-    address = (settings.hosts_listen or "").rpartition(":")[0]
-    watchdog = settings.watchdog, settings.watchdog_options
-    return NodeConfig(settings.device, *watchdog, lambda: address, settings.hosts_key, settings.local_ranks != 0)
+    return NodeConfig(settings.device, settings.watchdog, settings.watchdog_options, settings.local_ranks != 0)
 
 
 def _has_gpus(settings: Settings, device: Device) -> bool:

@@ -8,7 +8,6 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.nodes.roster import Roster
 from elastic_daemon.head.supervisor.links.frontend import FrontendLink
-from elastic_daemon.head.supervisor.links.kv_transfers import KvTransferCoordinator
 from elastic_daemon.head.supervisor.links.ranks import RankLinks, make_exit_event
 from elastic_daemon.head.supervisor.links.verdicts import VerdictIntake
 from elastic_daemon.telemetry.events import EventLog
@@ -23,7 +22,6 @@ class NodeReports:
     ranks: RankLinks
     frontend: FrontendLink
     verdicts: VerdictIntake
-    transfers: KvTransferCoordinator
     report_progress: Callable[[str], None]
     events: EventLog
     on_adapter_file: Callable[[m.AdapterFileReply], None]
@@ -58,8 +56,6 @@ class NodeReports:
                 self.dispatch(report)
             case p.CopiesListed() | p.CopiesDropped():
                 self.dispatch(replace(report, node=node))
-            case m.KvPortOpened() | m.KvTransferEnded():
-                self.transfers.on_report(report)
             case m.AdapterFileReply():
                 self.on_adapter_file(report)
             case DownloadProgress():

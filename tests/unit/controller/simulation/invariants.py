@@ -177,9 +177,6 @@ class InvariantChecker:
                     assert identity in self.members[epoch]
                     self.served.add(identity)
                     assert view and view.epoch == epoch and view.status is self.controller.status
-            case p.TransferKv():
-                assert self.policy.kv_pool and action.source == self.processes[action.rank].node != action.destination
-                assert action.destination in {self.processes[rank].node for rank, _ in self.members[epoch]}
             case p.Publish(view) if view.status in SERVING:
                 assert set(view.active) == set(self.members[view.epoch]), "publishes other ranks than it regrouped"
                 assert not set(view.active) & self.dead, "publishes an excluded rank as active"
@@ -289,9 +286,6 @@ class InvariantChecker:
         alive = {process.identity for process in self.processes.values()} - self.dead
         assert known == alive or self.exit is not None, "the snapshot has the wrong ranks"
         drains = {row.rank for row in controller.core.ranks.in_states(RankState.DRAINING)}
-        if phase is Phase.SERVING and self.published is not None and self.published.transferring_kv:
-            until = controller.core.deadlines.by_rank(Deadline.KV_TRANSFER)
-            assert until and until.keys() <= drains, "requests wait for a transfer that nothing will end"
         left_out = controller.capacity.left_out.keys() & {rank for rank, _ in alive}
         assert left_out <= drains, f"{left_out} would not come back"
         self.kept_out -= controller.capacity.start_requested  # released, or needed by a scale operation

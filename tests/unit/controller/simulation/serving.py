@@ -55,13 +55,13 @@ class Serving:
         if view.status is Status.STOPPING and self.rng.random() < 0.7:
             world.later(self.rng.uniform(0.0, 3.0), world.dispatch, p.DrainComplete())
         if view.serving:
-            owners = view.active if view.transferring_kv else self.target_ranks(view)
+            owners = self.target_ranks(view)
             moved = [request for request, owner in frontend.owner.items() if owner not in owners]
             for request in moved:
                 if process := world.process_of(frontend.owner[request]):
                     process.requests.discard(request)
                 self.assign(frontend, request)
-            if view.draining and not view.transferring_kv and not world.should_fail(5):
+            if view.draining and not world.should_fail(5):
                 draining = tuple(incarnation for _, incarnation in view.draining)
                 world.later(world.latency(), world.dispatch, p.FrontendMoved(view.epoch, draining))
             if view.epoch != frontend.synced_epoch and not world.should_fail(2):

@@ -57,7 +57,7 @@ def test_schedules(batch: int) -> None:
     ("kind", "share", "expected"),
     [
         (FaultyCluster, 0.3, {"rank_left", "host_leave_refused", "host_evicted", "host_eviction_refused"}),
-        (Rollout, 0.05, {"rank_left", "kv_transfer_abandoned"}),
+        (Rollout, 0.05, {"rank_left"}),
         (GpuFailure, 0.05, {"host_evicted", "host_eviction_refused", "host_not_replaced"}),
         (Corrupted, 0.3, {"corruption_detected", "audit_inconclusive", "gpu_barred", "rank_left_out"}),
         (CorruptedCluster, 0.05, {"corruption_detected", "gpu_barred"}),

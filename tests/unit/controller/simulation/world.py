@@ -80,7 +80,7 @@ class World(InvariantChecker):
             fence_timeout_s=1.0, regroup_timeout_s=1.0, sync_timeout_s=1.0, hold_timeout_s=5.0,
             frontend_start_timeout_s=3.0, max_fault_streak=4, restore=rng.random() < 0.5,
             max_ranks=ranks + 2, respread=rng.random() < 0.7, host_copies=rng.random() < 0.7, spread_timeout_s=2.0,
-            drain_timeout_s=2.0, kv_pool=seed % 7 < 4, kv_transfer_timeout_s=1.0,
+            drain_timeout_s=2.0, kv_pool=seed % 7 < 4,
         )  # fmt: skip
         self.shards = 2 if seed % 4 == 1 else 1  # the TP size; each shard has its own GPU
         known = range(ranks * self.shards + rng.randint(0, 2)) if rng.random() < 0.5 else ()
@@ -219,10 +219,6 @@ class World(InvariantChecker):
                 case p.PlanSpread():
                     delay = self.rng.uniform(0.0, 1.0) if self.should_fail(5) else self.latency()
                     self.later(delay, self.on_planned, self.controller, plan_respread(action))
-                case p.TransferKv():
-                    if self.rng.random() < 0.8:  # otherwise a node hangs
-                        done = p.KvTransferred(action.rank, action.incarnation)
-                        self.supervisors.later(self.rng.uniform(0.0, 1.2 * action.timeout_s), done)
                 case p.Publish():
                     self.serving.on_publish(action.membership)
                 case p.StartFrontend():
