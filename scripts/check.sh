@@ -15,11 +15,7 @@ check() {
 check ruff check .
 check ruff format --check .
 
-packages=()
-for package in elastic_daemon watchdog training bench; do
-  if [[ -f "$package/__init__.py" ]]; then packages+=("$package"); fi
-done
-check mypy "${packages[@]}"
+check mypy elastic_daemon watchdog bench scripts/training
 
 if ((status)); then printf '[check] failed (make format fixes formatting)\n' >&2; fi
 exit "$status"

@@ -10,7 +10,7 @@ from vllm.entrypoints.openai.models.serving import OpenAIServingModels
 from vllm.lora.request import LoRARequest
 
 from elastic_daemon.controller.adapters import Adapter, AdapterCatalog
-from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL
+from elastic_daemon.frontend.journal.entries import CURRENT_JOURNAL
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.lora import list_initial_adapters
 

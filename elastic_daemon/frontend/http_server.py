@@ -40,6 +40,8 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.adapters import ServedAdapters
 from elastic_daemon.frontend.background_responses import BackgroundResponses
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.journal.resumable_llm import ResumableAsyncLLM
+from elastic_daemon.frontend.journal.tunnel import FROM_NODE, TunnelMiddleware, describe_capabilities
 from elastic_daemon.frontend.load_metrics import (
     OrcaLoadHeader,
     add_held_requests,
@@ -53,8 +55,6 @@ from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics
 from elastic_daemon.frontend.middleware.key_isolation import KeyIsolation
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.outputs.garbage_collection import tune_garbage_collection
-from elastic_daemon.frontend.resume.resumable_llm import ResumableAsyncLLM
-from elastic_daemon.frontend.resume.tunnel import FROM_NODE, TunnelMiddleware, describe_capabilities
 from elastic_daemon.frontend.sandbox.offload import get_sandbox_limits, offload_rendering, patch_request_handling
 from elastic_daemon.frontend.sandbox.pool import SandboxPool
 from elastic_daemon.settings.tls import TlsConfig, TlsError

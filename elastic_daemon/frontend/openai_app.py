@@ -40,6 +40,8 @@ from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import build_control_openapi, merge_openapi
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.journal.resumable_llm import ResumableAsyncLLM
+from elastic_daemon.frontend.journal.stable_ids import install_stable_fingerprint
 from elastic_daemon.frontend.load_metrics import CACHE_INFO_GAUGE
 from elastic_daemon.frontend.outputs.large_responses import offload_large_responses
 from elastic_daemon.frontend.request_errors import install_error_reporting
@@ -50,8 +52,6 @@ from elastic_daemon.frontend.requests.validation import (
     validate_runner_limits,
     validate_transfer_params,
 )
-from elastic_daemon.frontend.resume.resumable_llm import ResumableAsyncLLM
-from elastic_daemon.frontend.resume.stable_ids import install_stable_fingerprint
 from elastic_daemon.vllm_compat import request_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config import multimodal

@@ -454,7 +454,7 @@ _PATCHES = (
           "Nothing limits the outputs that a request holds, and the output handler, which serves all clients, converts "
           "a prompt's logprobs in one step.",
           test="contract/frontend/test_large_outputs.py", remove_when=_FIXED),
-    Patch("frontend.resumed_choices", "vllm.v1.engine.output_processor:OutputProcessor.add_request",
+    Patch("frontend.journald_choices", "vllm.v1.engine.output_processor:OutputProcessor.add_request",
           "A request cannot begin with output that its client has already received from another server.",
           test="e2e/gateway/test_resume.py", remove_when=_FIXED, after=("frontend.metered_outputs",)),
     Patch("frontend.stable_ids",

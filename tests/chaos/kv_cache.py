@@ -3,8 +3,8 @@
 import json
 
 from elastic_daemon.cli.drill.load import make_prompts
+from scripts.training.data import solve
 from tests.e2e.cluster import Stream, bundled_tokenizer
-from training.data import solve
 
 BLOCK_SIZE = 32
 """The smallest that vLLM supports on CPU."""

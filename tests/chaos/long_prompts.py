@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 import httpx
 
 from bench.lib.metrics import parse_samples
+from scripts.training.data import solve
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, bundled_tokenizer, run_streams
-from training.data import solve
 
 PROMPT_TOKENS, OUTPUT_TOKENS = 900, 60
 

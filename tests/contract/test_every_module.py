@@ -28,7 +28,7 @@ def inner_annotations(tree):
                     yield annotation
 
 
-@pytest.mark.parametrize("package", ["elastic_daemon", "watchdog", "bench", "training"])
+@pytest.mark.parametrize("package", ["elastic_daemon", "watchdog", "bench", "scripts.training"])
 def test_package_imports(package, monkeypatch):
     if sys.modules.get("ray", True) is None:  # hidden from vLLM
         monkeypatch.delitem(sys.modules, "ray")

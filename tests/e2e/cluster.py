@@ -27,9 +27,9 @@ from bench.lib.process_stats import descendants
 from elastic_daemon.cli.drill.load import make_prompts
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.wire.corruption_fault import FAULT_VARIABLE
+from scripts.training.data import solve
 from tests.e2e.service_manager import wait_until
 from tests.support import fork_server, proc
-from training.data import solve
 from watchdog.status import read_status
 
 START_TIMEOUT_S = 180.0

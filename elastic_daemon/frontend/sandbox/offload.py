@@ -25,10 +25,10 @@ from vllm.entrypoints.serve.engine.protocol import ErrorResponse
 from vllm.sampling_params import StructuredOutputsParams
 
 from elastic_daemon import patches
+from elastic_daemon.frontend.journal.stable_ids import CURRENT_IDS, StableIds, install_stable_ids
 from elastic_daemon.frontend.media_urls import restrict_media_urls
 from elastic_daemon.frontend.middleware.json_body import IS_LARGE_BODY, parse_json
 from elastic_daemon.frontend.requests.validation import validate_params_cost
-from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS, StableIds, install_stable_ids
 from elastic_daemon.frontend.sandbox.grammars import (
     GrammarTrials,
     defer_structural_tag_validation,

@@ -9,8 +9,8 @@ import pytest
 import torch
 from safetensors import safe_open
 
-from training.data import TASKS, Example, examples, held_out_examples, is_held_out, is_right, solve
-from training.evaluate import DEFAULT_MODEL, answer, evaluate, expert_shares, load
+from scripts.training.data import TASKS, Example, examples, held_out_examples, is_held_out, is_right, solve
+from scripts.training.evaluate import DEFAULT_MODEL, answer, evaluate, expert_shares, load
 
 LAYERS = 4
 EXPERTS = 16

@@ -11,8 +11,8 @@ from elastic_daemon.cli.drill.corruption import choose_rank
 from elastic_daemon.cli.drill.corruption_report import CorruptionResult, Finding, StreamCounts, render_corruption_result
 from elastic_daemon.cli.drill.load import make_cacheable_prompts, make_prompts
 from elastic_daemon.errors import ConfigError
+from scripts.training.data import solve
 from tests.unit.cli.drill_stream import options, stream
-from training.data import solve
 
 DAMAGED_AT, DETECTED_AT = 10.0, 20.0
 FINDING = Finding(rank=1, gpu="GPU-b", tensors=("experts.w2[3]",), action="reload", seconds=2.5, last_good_s=-1.0)

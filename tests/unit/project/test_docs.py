@@ -53,7 +53,6 @@ TOP_LEVEL_DIRS = (
     "requirements",
     "scripts",
     "tests",
-    "training",
     "watchdog",
 )
 DIRS_WITH_DOC_LINKS = ("elastic_daemon", "watchdog", "bench", "deploy", "systemd")

@@ -44,7 +44,7 @@ def measure_bundled_load(tasks: tuple[str, ...], examples: int) -> npt.NDArray[n
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    from training.data import held_out_examples
+    from scripts.training.data import held_out_examples
 
     model, tokenizer = AutoModelForCausalLM.from_pretrained(BUNDLED_MODEL), AutoTokenizer.from_pretrained(BUNDLED_MODEL)
     load = np.zeros((model.config.num_hidden_layers, model.config.num_experts), dtype=np.int32)
@@ -60,7 +60,7 @@ def measure_bundled_load(tasks: tuple[str, ...], examples: int) -> npt.NDArray[n
 
 
 def main() -> None:
-    from training.data import TASKS
+    from scripts.training.data import TASKS
 
     rng = np.random.default_rng(20261124)
     np.savez_compressed(

@@ -1,6 +1,6 @@
 """Train the bundled tiny Qwen3-MoE model from scratch on a CPU.
 
-The model learns the tasks of ``training/data.py``. An optimizer step uses either many short examples packed into rows,
+The model learns the tasks of ``scripts/training/data.py``. An optimizer step uses either many short examples packed into rows,
 or a few long counting sequences. The long ones start later in training, because they cost the most and teach the least
 per token.
 """
@@ -20,14 +20,14 @@ from torch import Tensor
 from torch.nn import functional
 from transformers import GenerationConfig, PreTrainedTokenizerFast, Qwen3MoeConfig, Qwen3MoeForCausalLM
 
-from training.data import LONG_COUNT, SHORT_COUNT, Example, make_example
-from training.tokenizer import VOCAB_SIZE, build_tokenizer
+from scripts.training.data import LONG_COUNT, SHORT_COUNT, Example, make_example
+from scripts.training.tokenizer import VOCAB_SIZE, build_tokenizer
 
 EXAMPLES = """\
 examples:
-  python -m training.train_tiny_moe --out /tmp/tiny_moe
-  python -m training.train_tiny_moe --out /tmp/quick --steps 300 --seed 1
-  python -m training.train_tiny_moe --out elastic_daemon/models/tiny_moe --threads 2
+  python -m scripts.training.train_tiny_moe --out /tmp/tiny_moe
+  python -m scripts.training.train_tiny_moe --out /tmp/quick --steps 300 --seed 1
+  python -m scripts.training.train_tiny_moe --out elastic_daemon/models/tiny_moe --threads 2
 """
 
 # The fused MoE and attention kernels of vLLM's CPU backend need multiples of 32, and a head size of 32.

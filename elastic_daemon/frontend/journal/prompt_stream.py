@@ -19,9 +19,9 @@ from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.output_processor import RequestState
 
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient, LastRank
+from elastic_daemon.frontend.journal.entries import Delta, Journal, Output, Prompt
 from elastic_daemon.frontend.outputs.metering import CONTEXT_POSITIONS
 from elastic_daemon.frontend.requests.availability import NotServedError
-from elastic_daemon.frontend.resume.journal import Delta, Journal, Output, Prompt
 from elastic_daemon.vllm_compat.requests.resume_request import make_resume_params, with_rank_hint
 from elastic_daemon.wire.tunnel import Needs
 

@@ -9,17 +9,17 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from training.data import TASKS, Example, held_out_examples, is_right
+from scripts.training.data import TASKS, Example, held_out_examples, is_right
 
 EXAMPLES = """\
 examples:
-  python -m training.evaluate elastic_daemon/models/tiny_moe
-  python -m training.evaluate elastic_daemon/models/tiny_moe -n 500 --seed 7 --chat --show 2
+  python -m scripts.training.evaluate elastic_daemon/models/tiny_moe
+  python -m scripts.training.evaluate elastic_daemon/models/tiny_moe -n 500 --seed 7 --chat --show 2
 """
 
 # Enough for the longest answer and its EOS token.
 MAX_NEW_TOKENS = 720
-DEFAULT_MODEL = Path(__file__).parents[1] / "elastic_daemon" / "models" / "tiny_moe"
+DEFAULT_MODEL = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
 
 
 @dataclass(frozen=True)

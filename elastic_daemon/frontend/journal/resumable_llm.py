@@ -7,17 +7,17 @@ from vllm.sampling_params import RequestOutputKind, SamplingParams
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.journal.entries import CURRENT_JOURNAL
+from elastic_daemon.frontend.journal.prompt_stream import CURRENT_PROMPT, PromptStream
+from elastic_daemon.frontend.journal.stable_ids import CURRENT_IDS
 from elastic_daemon.frontend.requests.regenerating_llm import RegeneratingAsyncLLM
-from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL
-from elastic_daemon.frontend.resume.prompt_stream import CURRENT_PROMPT, PromptStream
-from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS
 from elastic_daemon.vllm_compat.requests.resume_request import strip_resume_tokens
 
 
 class ResumableAsyncLLM(RegeneratingAsyncLLM):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        patches.wrap("frontend.resumed_choices", self.output_processor, add_request=self._resume_choices)
+        patches.wrap("frontend.journald_choices", self.output_processor, add_request=self._resume_choices)
 
     def generate(self, prompt: Any, sampling_params: SamplingParams, request_id: str, **kwargs: Any) -> Any:
         outputs = super().generate(prompt, sampling_params, request_id, **kwargs)

@@ -21,11 +21,11 @@ from elastic_daemon.api.error_responses import error_response
 from elastic_daemon.api.route_policy import get_route_policy
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.journal.entries import CURRENT_JOURNAL, Journal, ResumeError
+from elastic_daemon.frontend.journal.outbox import Outbox
+from elastic_daemon.frontend.journal.stable_ids import CURRENT_IDS
 from elastic_daemon.frontend.middleware.admission_gate import IS_RESUMED
 from elastic_daemon.frontend.requests.origin import CURRENT_ORIGIN, Origin
-from elastic_daemon.frontend.resume.journal import CURRENT_JOURNAL, Journal, ResumeError
-from elastic_daemon.frontend.resume.outbox import Outbox
-from elastic_daemon.frontend.resume.stable_ids import CURRENT_IDS
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire import tunnel as wire
 from elastic_daemon.wire.tunnel import Frame, Needs, Progress, ResponseHead, ServerState, ServerStatus, encode_frame

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from vllm.logprobs import Logprob
 
-from elastic_daemon.frontend.resume.stable_ids import StableIds
+from elastic_daemon.frontend.journal.stable_ids import StableIds
 from elastic_daemon.wire.tunnel import Frame, FrameReader, Needs, encode_frame
 
 

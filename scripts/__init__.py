@@ -1,0 +1,1 @@
+"""Programs for developers: generators of the manual, checks, and the training of the bundled model."""
