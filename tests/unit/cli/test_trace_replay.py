@@ -1,6 +1,7 @@
-"""Tests `plan --trace`: the capacity model, the policy's target on public traces, and the trace format."""
+"""Tests `plan --trace`: the capacity model, the policy's target on generated traces, and the trace format."""
 
 import json
+import math
 import random
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -17,13 +18,35 @@ from elastic_daemon.settings.schema import Settings
 from tests.unit.cli.command_line import run
 from watchdog.system.text_files import TextFileError
 
-TRACES = Path(__file__).parent / "traces"
-REASONING, LARGE = TRACES / "servegen-reasoning-1day.csv", TRACES / "servegen-large-4days.csv"
 PLAN = (
     *("plan", "--experts", "128", "--layers", "48", "--expert-bytes", "9e6", "--other-bytes", "3e9"),
     *("--data-parallel-size", "8", "--gpu-memory", "80"),
 )
 HEADER = "minute,requests,prompt_tokens,output_tokens\n"
+
+
+def daily_load(days: int, variation: float, seed: int) -> list[float]:
+    """Return the work of each minute: a daily cycle with a peak of about twice the mean, which moves every ten minutes.
+
+    `variation` is the deviation of a step's logarithm. The traces of docs/features/autoscaling.md have 0.23 and 0.14,
+    and as there, most steps are small and a few are large.
+    """
+    rng, work, deviation = random.Random(seed), [], 0.0
+    for step in range(days * 144):
+        deviation = 0.7 * deviation + rng.gauss(0, variation * (2.2 if rng.random() < 0.15 else 0.4))
+        work += [min(1.0, 0.53 * (1 + 0.45 * math.sin(math.tau * step / 144)) * math.exp(deviation))] * 10
+    return work
+
+
+REASONING, LARGE = daily_load(1, 0.23, seed=3), daily_load(4, 0.14, seed=2)
+"""Single days differ: the worst overload is 0.6 to 1.25% by seed. With this one it is 0.7%, as on the public trace."""
+
+
+@pytest.fixture
+def trace_file(tmp_path: Path) -> Path:
+    rows = (f"{minute},1,{round(1e6 * work)},0\n" for minute, work in enumerate(REASONING))
+    (path := tmp_path / "load.csv").write_text(HEADER + "".join(rows))
+    return path
 
 
 def noisy(work: list[float], deviation: float = 0.05) -> list[float]:
@@ -51,8 +74,8 @@ def shifted(work: list[float]) -> list[float]:
 
 @pytest.mark.parametrize("variant", [list, backwards, shifted, noisy, bursty])
 @pytest.mark.parametrize("trace", [REASONING, LARGE], ids=["reasoning", "large"])
-def test_saving_is_near_the_ideal_with_little_overload(trace: Path, variant: Callable[..., list[float]]) -> None:
-    work = variant(read_trace(trace))
+def test_saving_is_near_the_ideal_with_little_overload(trace: list[float], variant: Callable[..., list[float]]) -> None:
+    work = variant(trace)
     for ranks, floor in [*((8, floor) for floor in range(1, 8)), (16, 8), (32, 16)]:
         summary = summarize(replay(work, ranks, floor, 60, 600), ranks)
         assert summary.saved_fraction > summary.ideal_saved_fraction - 0.05, (ranks, floor)
@@ -61,7 +84,9 @@ def test_saving_is_near_the_ideal_with_little_overload(trace: Path, variant: Cal
 
 
 def test_bursts_of_single_minutes_save_less_but_rarely_overload() -> None:
-    summary = summarize(replay(read_trace(TRACES / "azure-2023-code-1hour.csv"), 8, 4, 60, 600), 8)
+    rng = random.Random(3)  # a fifth of the minutes are idle, and the peak is about four times the mean
+    work = [0 if rng.random() < 0.2 else min(1.0, rng.expovariate(1 / 0.3)) for _ in range(600)]
+    summary = summarize(replay(work, 8, 4, 60, 600), 8)
     assert 0.1 < summary.saved_fraction < summary.ideal_saved_fraction
     assert summary.overloaded_fraction < 0.02
 
@@ -77,12 +102,15 @@ def test_new_ranks_are_paid_from_the_order_and_serve_after_their_start(start_s: 
     assert summary.changes_per_day == 2 * 1440 / 40
 
 
-def test_plan_reports_the_replay_and_plots_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    flags = (*PLAN, "--autoscale-min-ranks", "4", "--trace", str(REASONING))
+def test_plan_reports_the_replay_and_plots_it(
+    trace_file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    flags = (*PLAN, "--autoscale-min-ranks", "4", "--trace", str(trace_file))
     assert run(*flags, "--json", "--plot", str(tmp_path / "plot.svg")) == 0
     result = json.loads(capsys.readouterr().out)["autoscale"]
-    assert result["ideal_saved_fraction"] == pytest.approx(0.3585, abs=1e-4)
-    assert 0.31 < result["saved_fraction"] < result["ideal_saved_fraction"]
+    ideal = 1 - sum(max(4, math.ceil(8 * work / max(REASONING))) for work in REASONING) / (8 * len(REASONING))
+    assert result["ideal_saved_fraction"] == pytest.approx(ideal)
+    assert ideal - 0.048 < result["saved_fraction"] < ideal
     assert result["changes_per_day"] > 0
     marks = ElementTree.parse(tmp_path / "plot.svg").findall("{*}circle")
     assert len(marks) == round(result["overloaded_fraction"] * 1440) > 0
@@ -124,8 +152,8 @@ def test_the_minimum_costs_the_slots_that_serve_uses(
         "--autoscale-min-ranks 4 --trace TRACE --plot missing/plot.svg",
     ],
 )
-def test_plan_refuses_and_names_the_flag(flags: str, capsys: pytest.CaptureFixture[str]) -> None:
-    words = [str(REASONING) if word == "TRACE" else word for word in flags.split()]
+def test_plan_refuses_and_names_the_flag(flags: str, trace_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    words = [str(trace_file) if word == "TRACE" else word for word in flags.split()]
     assert run(*PLAN, *words) == 2
     assert words[-2] in capsys.readouterr().err
 

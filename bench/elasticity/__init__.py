@@ -1,1 +1,0 @@
-"""The benchmark of rejoins, GPU replacement and scaling."""
