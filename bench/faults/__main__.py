@@ -1,5 +1,5 @@
 import sys
 
-from bench.elasticity.benchmark import main
+from bench.faults.benchmark import main
 
 sys.exit(main())

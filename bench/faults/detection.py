@@ -7,7 +7,6 @@ another fails. The report gives the percentiles of each time and its target.
 import argparse
 import itertools
 import signal
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -16,9 +15,9 @@ from typing import Any, NamedTuple
 
 from rich.table import Table
 
-from bench.lib.cli import add_count, log_progress, make_base_parser
+from bench.lib.cli import add_count, log_progress
 from bench.lib.deployment import FREQUENT_FAULTS_FLAGS, run_reference, run_with_daemon, under_load
-from bench.lib.report import Report, Threshold, at_most, percentile_table, ratio_to_baseline, run_benchmark
+from bench.lib.report import Report, Scenario, Threshold, at_most, percentile_table, ratio_to_baseline
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.cli.drill.report import percentile
 from watchdog.heartbeat.layout import Phase
@@ -80,10 +79,8 @@ MEASUREMENTS = (
 )
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = make_base_parser("detection", __doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_count(parser, "--trials", 20, "trials per fault")
-    return parser
 
 
 def batch_faults(trials: int) -> Iterator[list[Fault]]:
@@ -148,10 +145,6 @@ async def _inject_faults(report: DetectionReport, faults: Sequence[Fault], daemo
         log_progress(f"  {fault} of rank {rank}: {times}")
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    args, report = make_parser().parse_args(argv), DetectionReport()
-    return run_benchmark(report, measure(report, args.trials), args.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def prepare(args: argparse.Namespace) -> Scenario:
+    report = DetectionReport()
+    return report, measure(report, args.trials)

@@ -13,8 +13,8 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 
-from bench.elasticity.report import BASELINE_WINDOW_S, ElasticityReport, ThroughputPairs
-from bench.lib.cli import log_progress, make_base_parser, positive_int
+from bench.faults.elasticity_report import BASELINE_WINDOW_S, ElasticityReport, ThroughputPairs
+from bench.lib.cli import log_progress, positive_int
 from bench.lib.deployment import (
     MANY_EXCLUSIONS_FLAGS,
     DaemonUnderLoad,
@@ -26,7 +26,7 @@ from bench.lib.deployment import (
 from bench.lib.group_changes import BASELINE_S, ChangeKind, GroupChange, measure_impact
 from bench.lib.load_generator import STAGGER_S, Window, tokens_per_s
 from bench.lib.process_stats import Footprint, listening_inodes, read_process_tree
-from bench.lib.report import run_benchmark
+from bench.lib.report import Scenario
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import DaemonHandle, ProgressDisplay, start_daemon
 from elastic_daemon.cli.drill.load import run_streams
@@ -41,13 +41,11 @@ IDLE_S = 3.0
 """The idle time before a footprint is taken, in which the resources of requests are released."""
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = make_base_parser("elasticity", __doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     cycles = f"changes of each kind, and twice as many rejoins (default: {CYCLES}, with --quick {QUICK_CYCLES})"
     parser.add_argument("--cycles", type=positive_int, metavar="N", help=cycles)
     parser.add_argument("--wear", action="store_true", help="compare throughput before and after all changes")
     parser.add_argument("--quick", action="store_true", help="use fewer cycles and shorter windows")
-    return parser
 
 
 @dataclass
@@ -145,9 +143,8 @@ class ElasticityBenchmark:
         self.report.footprints[name] = Footprint.from_processes(processes, listening_inodes())
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    args = make_parser().parse_args(argv)
+def prepare(args: argparse.Namespace) -> Scenario:
     cycles = args.cycles or (QUICK_CYCLES if args.quick else CYCLES)
     pairs = cycles + 2 * (not args.quick) if args.wear else 0
     benchmark = ElasticityBenchmark(ElasticityReport(), cycles, args.quick, pairs)
-    return run_benchmark(benchmark.report, benchmark.run(), args.json)
+    return benchmark.report, benchmark.run()

@@ -1,4 +1,4 @@
-"""The tables and targets of `bench.elasticity`."""
+"""The tables and targets of the scenario `elasticity`."""
 
 import math
 import statistics

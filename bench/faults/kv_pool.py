@@ -7,7 +7,6 @@ the clients whose requests stayed, which the prefill budget bounds while the mov
 
 import argparse
 import asyncio
-import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -17,7 +16,7 @@ from statistics import median
 
 from rich.table import Table
 
-from bench.lib.cli import add_count, add_serve_args, log_progress, make_base_parser, positive_int
+from bench.lib.cli import add_count, add_serve_args, log_progress, positive_int
 from bench.lib.deployment import (
     CHANGE_TIMEOUT_S,
     FREQUENT_FAULTS_FLAGS,
@@ -29,7 +28,7 @@ from bench.lib.deployment import (
     wait_until_serving,
 )
 from bench.lib.kv_pool import POOL_FLAGS, check_pool, distinct_prompts, long_context_model, read_moved_tokens
-from bench.lib.report import Report, Threshold, at_most, make_table, run_benchmark
+from bench.lib.report import Report, Scenario, Threshold, at_most, make_table
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.cli.drill.load import run_streams
 from elastic_daemon.errors import ElasticError
@@ -145,8 +144,7 @@ async def measure(report: PoolReport, args: argparse.Namespace) -> None:
             await run_with_daemon(report, name, RANKS, partial(run_trials, report, args, pool), flags)
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = make_base_parser("kv_pool", __doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--model", help="default: the bundled model, with a longer context")
     parser.add_argument(
         "--contexts", type=positive_int, nargs="+", default=[2000, 7000], metavar="N", help="default: 2000 7000"
@@ -155,13 +153,8 @@ def make_parser() -> argparse.ArgumentParser:
     add_count(parser, "--streams", 4, "concurrent streams")
     add_count(parser, "--trials", 1, "trials per context length and change")
     add_serve_args(parser)
-    return parser
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    args, report = make_parser().parse_args(argv), PoolReport()
-    return run_benchmark(report, measure(report, args), args.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def prepare(args: argparse.Namespace) -> Scenario:
+    report = PoolReport()
+    return report, measure(report, args)

@@ -9,9 +9,8 @@ is left out: `bench.long_contexts` and the drill measure it.
 import argparse
 import asyncio
 import os
-import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
@@ -19,7 +18,7 @@ from typing import NamedTuple
 
 from rich.table import Table
 
-from bench.lib.cli import add_count, add_serve_args, log_progress, make_base_parser
+from bench.lib.cli import add_count, add_serve_args, log_progress
 from bench.lib.deployment import (
     CHANGE_TIMEOUT_S,
     POLL_INTERVAL_S,
@@ -31,7 +30,7 @@ from bench.lib.deployment import (
 )
 from bench.lib.group_changes import BASELINE_S, rank_excluded, rank_rejoined
 from bench.lib.load_generator import Window
-from bench.lib.report import Report, make_table, run_benchmark
+from bench.lib.report import Report, Scenario, make_table
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.cli.drill.load import make_prompts, run_streams
 from elastic_daemon.errors import ElasticError
@@ -199,8 +198,7 @@ async def measure(report: RejoinReport, args: argparse.Namespace) -> None:
         await run_with_daemon(report, name, args.ranks, body, [*args.serve_args, *CASES[name].flags])
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = make_base_parser("rejoin", __doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_count(parser, "--ranks", 3, "ranks of the daemon")
     add_count(parser, "--kills", 3, "kills in each case, at most one per rank")
     add_count(parser, "--streams", 3, "concurrent streams")
@@ -212,13 +210,8 @@ def make_parser() -> argparse.ArgumentParser:
         help="whether the checkpoint is in the page cache, and whether full starts are forced (default: all)",
     )
     add_serve_args(parser, "the model and other arguments of `elastic-daemon serve`")
-    return parser
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    args, report = make_parser().parse_args(argv), RejoinReport()
-    return run_benchmark(report, measure(report, args), args.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def prepare(args: argparse.Namespace) -> Scenario:
+    report = RejoinReport()
+    return report, measure(report, args)

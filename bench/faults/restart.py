@@ -7,8 +7,6 @@ import argparse
 import asyncio
 import contextlib
 import secrets
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -20,20 +18,18 @@ from statistics import median
 import httpx
 from rich.table import Table
 
-from bench.lib.cli import add_count, add_serve_args, log_progress, make_base_parser
+from bench.lib.cli import add_count, add_serve_args, log_progress
 from bench.lib.gateway import GatewayProcess, write_key
 from bench.lib.ports import find_free_ports
-from bench.lib.report import Report, make_table, run_benchmark
+from bench.lib.report import Report, Scenario, make_table
 from elastic_daemon.cli.drill.load import run_stream
+from elastic_daemon.cli.drill.process import DaemonProcess
 from elastic_daemon.cli.drill.report import StreamResult
+from elastic_daemon.cluster.certificates import ensure_hosts_key
 from watchdog.system.stop_signals import RESTART_SIGNAL
 
 ONE_DAEMON, HEAD_AND_AGENT, TWO_DAEMONS = LAYOUTS = "one-daemon", "head-and-agent", "two-daemons"
 RANKS, CLIENTS, TOKENS, STEADY_S = 2, 8, 100, 10
-MAKE_HOSTS_KEY = (
-    "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=elastic-daemon "
-    "-keyout hosts.pem -out hosts.crt && cat hosts.crt >> hosts.pem"
-)
 
 
 @dataclass
@@ -59,41 +55,26 @@ class RestartReport(Report):
         return [table]
 
 
-class Service(contextlib.AbstractContextManager["Service"]):
-    def __init__(self, directory: Path, *arguments: str) -> None:
-        self._command = sys.executable, "-m", "elastic_daemon.cli", *arguments, "--runtime-dir", str(directory)
-        self._log = directory.with_suffix(".log")
-        self._process = self._start()
-
-    def _start(self) -> subprocess.Popen[bytes]:
-        with self._log.open("ab") as log:
-            return subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def restart(self) -> None:
-        self._process.send_signal(RESTART_SIGNAL)
-        self._process.wait()
-        self._process = self._start()
-
-    def __exit__(self, *_: object) -> None:
-        self._process.terminate()
-        self._process.wait()
-
-
 @contextlib.contextmanager
-def deploy(layout: str, serve_args: Sequence[str]) -> Iterator[tuple[GatewayProcess, list[Service]]]:
+def deploy(layout: str, serve_args: Sequence[str]) -> Iterator[tuple[GatewayProcess, list[DaemonProcess]]]:
     """Yield the gateway, and the daemons to restart. Each layout has the same number of ranks in total."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+
+        def start(name: str, *arguments: str) -> DaemonProcess:
+            command = *arguments, "--runtime-dir", directory / name
+            return stack.enter_context(DaemonProcess(command, directory / f"{name}.log"))
+
         key, count = write_key(directory / "key", secrets.token_hex()), 2 if layout == TWO_DAEMONS else 1
         head_port = find_free_ports(count + 1)
         flags = ["--device", "cpu", "-dp", str(RANKS // count), "--gateway-key", str(key), *serve_args]
         if layout == HEAD_AND_AGENT:
-            subprocess.run(MAKE_HOSTS_KEY, shell=True, cwd=directory, check=True, capture_output=True)
+            ensure_hosts_key(directory / "hosts.pem")
             head = f"127.0.0.1:{head_port}", "--hosts-key", str(directory / "hosts.pem")
             flags += "--local-ranks", "0", "--hosts-listen", *head
-            stack.enter_context(Service(directory / "agent", "agent", *head, "--device", "cpu", "--ranks", str(RANKS)))
+            start("agent", "agent", *head, "--device", "cpu", "--ranks", str(RANKS))
         ports = [str(head_port + 1 + number) for number in range(count)]
-        daemons = [stack.enter_context(Service(directory / port, "serve", *flags, "--port", port)) for port in ports]
+        daemons = [start(port, "serve", *flags, "--port", port) for port in ports]
         gateway = stack.enter_context(GatewayProcess(key, *(f"http://127.0.0.1:{port}" for port in ports)))
         yield gateway.wait_until_ready(count), daemons
 
@@ -111,7 +92,9 @@ async def stream_during(url: str, tokens: int, action: asyncio.Future[None]) -> 
     return [stream for streams in results for stream in streams]
 
 
-async def measure_layout(gateway: GatewayProcess, daemons: Sequence[Service], tokens: int, steady_s: float) -> Result:
+async def measure_layout(
+    gateway: GatewayProcess, daemons: Sequence[DaemonProcess], tokens: int, steady_s: float
+) -> Result:
     restart_s = 0.0
 
     def restart_in_turn() -> None:
@@ -119,7 +102,7 @@ async def measure_layout(gateway: GatewayProcess, daemons: Sequence[Service], to
         gateway.wait_for(lambda: gateway.count("requests_in_flight") == CLIENTS)
         started_at = time.monotonic()
         for daemon in daemons:
-            daemon.restart()
+            daemon.restart(RESTART_SIGNAL)
             gateway.wait_for(lambda: gateway.count("upstream_ready") < len(daemons))
             gateway.wait_until_ready(len(daemons))
         restart_s = time.monotonic() - started_at
@@ -146,19 +129,13 @@ async def measure(report: RestartReport, args: argparse.Namespace) -> None:
             report.problems.append(f"{layout}: {result.lost} requests were lost")
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = make_base_parser("restart", __doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=LAYOUTS, help="default: all")
     add_count(parser, "--tokens", TOKENS, "tokens per stream")
     add_count(parser, "--seconds", STEADY_S, "seconds of load that measure the throughput", "S")
     add_serve_args(parser, "flags of `serve`, such as --model")
-    return parser
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    args, report = make_parser().parse_args(argv), RestartReport()
-    return run_benchmark(report, measure(report, args), args.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def prepare(args: argparse.Namespace) -> Scenario:
+    report = RestartReport()
+    return report, measure(report, args)

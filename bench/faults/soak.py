@@ -7,20 +7,17 @@ action, on any lost or changed stream, and on noise that the watchdog did not re
 
 import argparse
 import asyncio
-import sys
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
 from rich.table import Table
 
-from bench.lib.cli import make_base_parser
 from bench.lib.deployment import cancel_tasks, run_reference, run_with_daemon, under_load
 from bench.lib.group_changes import Event
 from bench.lib.load_generator import Window
 from bench.lib.noise import Noise, NoiseStats, inject_noise
-from bench.lib.report import Report, count_table, run_benchmark
+from bench.lib.report import Report, Scenario, count_table
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from watchdog.status import read_status
 
@@ -99,10 +96,8 @@ async def run_soak(report: SoakReport, daemon: DaemonHandle) -> None:
     report.longest_wait_s = deployment.load.timeline.max_gap(Window(started_at, now))
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = make_base_parser("soak", __doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--minutes", type=_parse_minutes, default=10.0, metavar="N", help="duration (default: 10)")
-    return parser
 
 
 def _parse_minutes(text: str) -> float:
@@ -111,11 +106,6 @@ def _parse_minutes(text: str) -> float:
     return minutes
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    args = make_parser().parse_args(argv)
+def prepare(args: argparse.Namespace) -> Scenario:
     report, name = SoakReport(minutes=args.minutes), f"noise for {args.minutes:g} minutes"
-    return run_benchmark(report, run_with_daemon(report, name, RANKS, partial(run_soak, report)), args.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return report, run_with_daemon(report, name, RANKS, partial(run_soak, report))

@@ -10,10 +10,9 @@ import asyncio
 import contextlib
 import os
 import signal
-import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,9 +20,9 @@ from pathlib import Path
 
 from rich.table import Table
 
-from bench.lib.cli import add_count, log_progress, make_base_parser
+from bench.lib.cli import add_count, log_progress
 from bench.lib.deployment import POLL_INTERVAL_S, run_reference, run_with_daemon, under_load
-from bench.lib.report import Report, percentile_table, run_benchmark
+from bench.lib.report import Report, Scenario, percentile_table
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from watchdog.errors import NotRunning
 from watchdog.status import read_status
@@ -128,17 +127,12 @@ async def run_trials(report: StragglerReport, trials: int, daemon: DaemonHandle)
         report.excluded = [event["rank"] for event in deployment.feed.since(0) if event["event"] == "rank_excluded"]
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = make_base_parser("straggler", __doc__)
+def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_count(parser, "--trials", 20, "number of slowdowns")
-    return parser
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    args, report = make_parser().parse_args(argv), StragglerReport()
-    work = run_with_daemon(report, "slowing down one rank at a time", RANKS, partial(run_trials, report, args.trials))
-    return run_benchmark(report, work, args.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def prepare(args: argparse.Namespace) -> Scenario:
+    report = StragglerReport()
+    return report, run_with_daemon(
+        report, "slowing down one rank at a time", RANKS, partial(run_trials, report, args.trials)
+    )

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from pathlib import Path
 from typing import Any
 
+from bench.faults.straggler import run_straggler_trial
 from bench.gpu_drill.gpu_faults import START_TIMEOUT_S, page_fault_trigger, run_on_gpu
 from bench.gpu_drill.results import PartResult, to_ms
 from bench.gpu_drill.resume import resume_and_compare
@@ -21,7 +22,6 @@ from bench.lib.deployment import DaemonUnderLoad, clock_offset_s, find_process, 
 from bench.lib.group_changes import MARGIN_AFTER_S, ChangeKind, Event, measure_impact, rank_rejoined
 from bench.lib.load_generator import Window
 from bench.lib.report import at_least, at_most, exactly
-from bench.straggler import run_straggler_trial
 from elastic_daemon.errors import ElasticError
 from watchdog.errors import NotRunning
 from watchdog.status import read_status
@@ -359,7 +359,7 @@ async def run_straggler(session: DaemonSession, result: PartResult, trials: int)
     if session.config.device != "cuda" or None in gpus.values() or len(set(gpus.values())) < len(gpus):
         result.refused = (
             "each rank needs its own GPU (--ranks-per-gpu 1), because ranks that share one are not compared. "
-            "For CPU ranks, use python -m bench.straggler"
+            "For CPU ranks, use python -m bench.faults straggler"
         )
         return
     if "--no-enforce-eager" in session.config.serve_args:

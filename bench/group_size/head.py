@@ -3,10 +3,8 @@
 import asyncio
 import contextlib
 import json
-import os
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -15,13 +13,13 @@ from pathlib import Path
 from bench.lib.ports import find_free_ports
 from bench.lib.servers import tail_log
 from elastic_daemon.checkpoint.file_identity import digest_identities, identify_files
+from elastic_daemon.cli.drill.process import DaemonProcess
+from elastic_daemon.cluster.certificates import ensure_hosts_key
 from elastic_daemon.controller.placement import slots_per_rank
 from elastic_daemon.errors import StartError
 from elastic_daemon.node.runtime.directory import STORE_FILE
 from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL
-from elastic_daemon.wire.tls import KEYGEN_COMMAND
 from elastic_daemon.wire.zygote_messages import ModelInfo
-from watchdog.system.linux import die_with_parent
 
 EXPERTS, RANKS_PER_NODE = 256, 8
 MODEL_NAME = "simulated"
@@ -46,16 +44,17 @@ async def start_head(ranks: int, losses: int, flags: Sequence[str]) -> AsyncIter
     with tempfile.TemporaryDirectory(prefix="elastic-") as name:
         directory, port = Path(name), find_free_ports()
         model, runtime_dir, log = _write_model(directory / "model"), directory / "run", directory / "head.log"
+        ensure_hosts_key(key := directory / "hosts.pem")
         command = (
-            *(sys.executable, "-m", "elastic_daemon.cli", "serve", model, "--served-model-name", MODEL_NAME),
+            *("serve", model, "--served-model-name", MODEL_NAME),
             *(*BUNDLED_FLAGS, "--device", "cpu", "--host", "127.0.0.1", "--port", port),
             *("--runtime-dir", runtime_dir, "--state-dir", directory / "state", "--gpu-probation", 0),
-            *("--hosts-listen", f"127.0.0.1:{find_free_ports()}", "--hosts-key", _write_key(directory)),
+            *("--hosts-listen", f"127.0.0.1:{find_free_ports()}", "--hosts-key", key),
             *("--local-ranks", 0, "--data-parallel-size", ranks, "--survive-losses", losses),
             *("--kv-pool-size", "off"),  # as on GPUs
             *("--api-server-count", 2, "--max-waiting", 1 << 20, *flags),
         )
-        process = _spawn(list(map(str, command)), log)
+        process = DaemonProcess(command, log).process
         try:
             while not (runtime_dir / "control.sock").exists():
                 if process.poll() is not None:
@@ -73,25 +72,6 @@ async def start_head(ranks: int, losses: int, flags: Sequence[str]) -> AsyncIter
         finally:
             process.kill()  # its children die with it; a drain would wait for requests that never finish
             process.wait()
-
-
-def _spawn(command: Sequence[str], log: Path) -> subprocess.Popen[bytes]:
-    parent = os.getpid()
-    with log.open("wb") as output:
-        return subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-            preexec_fn=lambda: die_with_parent(parent),  # noqa: PLW1509 (no other thread takes locks here)
-        )
-
-
-def _write_key(directory: Path) -> Path:
-    subprocess.run(KEYGEN_COMMAND, shell=True, cwd=directory, check=True, capture_output=True)
-    (key := directory / "hosts.pem").chmod(0o600)
-    return key
 
 
 def _write_model(directory: Path) -> Path:

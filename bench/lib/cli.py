@@ -25,8 +25,14 @@ def make_base_parser(module: str, description: str | None, epilog: str = EXIT_ST
         epilog=epilog,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--json", type=_writable_path, metavar="FILE", help="write the raw results to FILE")
+    add_json(parser)
     return parser
+
+
+def add_json(parser: argparse.ArgumentParser, default: str | None = None) -> None:
+    parser.add_argument(
+        "--json", type=_writable_path, default=default, metavar="FILE", help="write raw results to FILE"
+    )
 
 
 def add_count(parser: argparse.ArgumentParser, flag: str, default: int, text: str, metavar: str = "N") -> None:

@@ -1,10 +1,7 @@
 """Runs a gateway, and reads its metrics."""
 
-import os
 import re
-import subprocess
-import sys
-import tempfile
+import secrets
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Self
@@ -13,6 +10,7 @@ import httpx
 from prometheus_client.parser import text_string_to_metric_families
 from tenacity import RetryError, Retrying, retry_if_result, stop_after_delay, wait_fixed
 
+from elastic_daemon.cli.drill.process import DaemonProcess
 from elastic_daemon.errors import ElasticError
 from elastic_daemon.gateway.metrics import PREFIX
 
@@ -26,15 +24,14 @@ def write_key(path: Path, key: str) -> Path:
     return path
 
 
-class GatewayProcess:
+class GatewayProcess(DaemonProcess):
     """A context in which a gateway listens on a free port. Its log goes next to `key_file`."""
 
     def __init__(self, key_file: Path, *arguments: str, env: Mapping[str, str] | None = None) -> None:
-        command = sys.executable, "-m", "elastic_daemon.cli", "gateway", "--port", "0", "--gateway-key", str(key_file)
-        environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", **(env or {})}
-        with tempfile.NamedTemporaryFile(dir=key_file.parent, prefix="gateway-", suffix=".log", delete=False) as log:
-            self.process = subprocess.Popen([*command, *arguments], stdout=log, stderr=log, env=environment)
-        self._log_path, self.url = Path(log.name), ""
+        command = "gateway", "--port", 0, "--gateway-key", key_file, *arguments
+        log_path = key_file.with_name(f"gateway-{secrets.token_hex(4)}.log")
+        super().__init__(command, log_path, {"ELASTIC_LOG_FORMAT": "json", **(env or {})})
+        self.url = ""
 
     def __enter__(self) -> Self:
         try:
@@ -46,12 +43,11 @@ class GatewayProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.process.kill()
-        self.process.wait()
+        self.kill()
 
     @property
     def log(self) -> str:
-        return self._log_path.read_text()
+        return self.log_path.read_text()
 
     def get(self, path: str) -> httpx.Response:
         return httpx.get(self.url + path, verify=False, timeout=TIMEOUT_S, trust_env=False)

@@ -172,6 +172,9 @@ class Report:
         return asdict(self)
 
 
+type Scenario = tuple[Report, Coroutine[Any, Any, None]]
+
+
 def render_report(report: Report) -> Group:
     parts = [Text(part) if isinstance(part, str) else part for part in report.tables()]
     if report.outcome.streams:

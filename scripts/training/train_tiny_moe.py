@@ -1,6 +1,6 @@
 """Train the bundled tiny Qwen3-MoE model from scratch on a CPU.
 
-The model learns the tasks of ``scripts/training/data.py``. An optimizer step uses either many short examples packed into rows,
+The model learns the tasks of ``data.py``. An optimizer step uses either many short examples packed into rows,
 or a few long counting sequences. The long ones start later in training, because they cost the most and teach the least
 per token.
 """

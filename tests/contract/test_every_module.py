@@ -33,7 +33,7 @@ def test_package_imports(package, monkeypatch):
     if sys.modules.get("ray", True) is None:  # hidden from vLLM
         monkeypatch.delitem(sys.modules, "ray")
     failures = {}
-    for path in sorted((ROOT / package).rglob("*.py")):
+    for path in sorted((ROOT / package.replace(".", "/")).rglob("*.py")):
         name = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
         if name.endswith(PROGRAMS + CPU_ONLY):
             continue

@@ -1,15 +1,13 @@
 """Run a real node agent next to a `Cluster`."""
 
-import os
-import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from elastic_daemon.cli.drill.process import DaemonProcess
 from tests.support import fork_server
 
 
-class Agent:
+class Agent(DaemonProcess):
     def __init__(
         self,
         directory: Path,
@@ -26,10 +24,5 @@ class Agent:
         self.log = directory / f"{name}.log"
         command = command or ("agent", head, "--name", name)
         arguments = (*command, "--hosts-key", str(key), "--runtime-dir", str(self.runtime_dir))
-        with self.log.open("w") as log:
-            environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", **(env or {})}
-            if warm:
-                self.process = fork_server.start("elastic_daemon.cli", *arguments, output=log.fileno(), env=environment)
-            else:
-                program = [*wrapper, sys.executable, "-m", "elastic_daemon.cli", *arguments]
-                self.process = subprocess.Popen(program, stdout=log, stderr=subprocess.STDOUT, env=environment)
+        environment = {"ELASTIC_LOG_FORMAT": "json", **(env or {})}
+        super().__init__(arguments, self.log, environment, fork_server.launcher_for(warm, wrapper))

@@ -9,7 +9,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -25,6 +24,7 @@ from tokenizers import Tokenizer
 from bench.lib.log_errors import INTEGRITY_ALARMS, find_logged_errors
 from bench.lib.process_stats import descendants
 from elastic_daemon.cli.drill.load import make_prompts
+from elastic_daemon.cli.drill.process import DaemonProcess
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.wire.corruption_fault import FAULT_VARIABLE
 from scripts.training.data import solve
@@ -62,7 +62,7 @@ def log_records(log: str, event: str) -> list[dict[str, Any]]:
     return [json.loads(record) for record in re.findall(rf'\{{[^{{}}]*"event": "{event}"[^{{}}]*\}}', log)]
 
 
-class Cluster:
+class Cluster(DaemonProcess):
     """One daemon. The constructor starts it; as a context manager, it waits until it serves and stops it on exit."""
 
     def __init__(
@@ -88,21 +88,12 @@ class Cluster:
         """
         self.alarms = alarms if alarms is not None else INTEGRITY_ALARMS if FAULT_VARIABLE in (env or {}) else ()
         self.runtime_dir = runtime_dir
-        self.log_path = runtime_dir.with_suffix(".log")
-        self._log = self.log_path.open("w")
         # A quarter of the default, because a rank writes to its whole KV cache at startup.
         arguments = ("--kv-cache-memory-bytes", str(64 << 20), *arguments)
         placement = (*(("--port", "0") if free_port else ()), "--runtime-dir", str(runtime_dir))
-        output = self._log.fileno() if stdout is None else stdout
-        environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", "ELASTIC_RESTORE": "off", **(env or {})}
-        command = ("elastic_daemon.cli", "serve", *arguments, *placement)
-        self.process: subprocess.Popen[bytes] | fork_server.ForkedProcess
-        if warm:
-            self.process = fork_server.start(*command, output=output, env=environment)
-        else:
-            self.process = subprocess.Popen(
-                [*wrapper, sys.executable, "-m", *command], stdout=output, stderr=subprocess.STDOUT, env=environment
-            )
+        environment = {"ELASTIC_LOG_FORMAT": "json", "ELASTIC_RESTORE": "off", **(env or {})}
+        launch = fork_server.launcher_for(warm, wrapper, stdout)
+        super().__init__(("serve", *arguments, *placement), runtime_dir.with_suffix(".log"), environment, launch)
         self.url = ""
         self._first_epoch = self._last_event_id = self._log_offset = 0
 
@@ -123,14 +114,7 @@ class Cluster:
 
     def stop(self) -> None:
         """Stop the daemon. Fail if its log shows a false alarm, or an internal error, even one that it survived."""
-        if self.process.poll() is None:
-            self.process.terminate()
-            try:
-                self.process.wait(20)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.wait()
-        self._log.close()
+        super().stop()
         if sys.exc_info()[0] is None and self.log_path.exists():
             defects = find_logged_errors(self.log_path.read_text(), self.alarms)
             assert not defects, "\n".join(["the daemon logged internal errors or false alarms:", *defects[:5]])

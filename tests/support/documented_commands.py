@@ -130,31 +130,21 @@ HELP_COMMAND = r"elastic-daemon COMMAND --help"
 """Run for each subcommand."""
 BENCH_COMMAND = r"(\.venv/bin/)?python -m (?P<module>bench(?:\.\w+)+)"
 BENCH_SMOKE_ARGS = {
-    "bench.placement": ("--trials", "1"),  # the test also reduces it to two layers
     "bench.gpu_drill": ("--list",),  # tests/e2e/drills/test_gpu_drill.py runs it on CPU ranks
     "bench.recovery": ("--help",),  # this and the following take minutes
     "bench.recovery_plot": ("--help",),
+    "bench.faults": ("--help",),
     "bench.chat": ("--help",),
-    "bench.lora": ("--help",),
     "bench.gpu_report": ("--help",),  # tests/unit/bench/test_gpu_report.py runs its steps
     "bench.accuracy": ("--help",),
-    "bench.detection": ("--help",),
     "bench.steady": ("--help",),
     "bench.interfaces": ("--help",),
-    "bench.rejoin": ("--help",),
-    "bench.restart": ("--help",),
     "bench.front_end": ("--help",),
-    "bench.elasticity": ("--help",),
-    "bench.soak": ("--help",),
     "bench.chaos": ("--help",),
     "bench.parameters": ("--help",),
-    "bench.straggler": ("--help",),
     "bench.gateway": ("--help",),
     "bench.request_cost": ("--help",),
-    "bench.tensor_parallel": ("--help",),
     "bench.long_contexts": ("--help",),
-    "bench.kv_pool": ("--help",),
-    "bench.routing": ("--help",),
     "bench.group_size": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # writes gigabytes

@@ -27,6 +27,7 @@ import types
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NoReturn
 
+from elastic_daemon.cli.drill.process import MODULE, Launcher, spawn
 from elastic_daemon.node.processes import launcher
 from elastic_daemon.node.processes.startup import set_process_title
 from tests.support.environment import SETTINGS
@@ -134,6 +135,16 @@ def _client() -> Client:
 def start(module: str, *arguments: str, output: int, env: Mapping[str, str] | None = None) -> ForkedProcess:
     """Start a module. `output` is the file descriptor for its stdout and stderr; `env` replaces our environment."""
     return _client().start(module, arguments, os.environ if env is None else env, output)
+
+
+def launcher_for(warm: bool, wrapper: Sequence[str] = (), stdout: int | None = None) -> Launcher:
+    """Return a launcher that forks if `warm`, and else starts an interpreter under `wrapper`. See `DaemonProcess`."""
+
+    def launch(arguments, log, env):
+        output = log if stdout is None else stdout
+        return start(MODULE, *arguments, output=output, env=env) if warm else spawn(arguments, output, env, wrapper)
+
+    return launch
 
 
 def run(module: str, *arguments: str, timeout_s: float) -> tuple[int, str]:

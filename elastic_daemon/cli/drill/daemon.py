@@ -10,10 +10,9 @@ import shutil
 import signal
 import ssl
 import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,6 +24,7 @@ from rich.text import Text
 
 from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.drill.load import stream_client
+from elastic_daemon.cli.drill.process import DaemonProcess
 from elastic_daemon.cli.drill.report import KillReport, Percentiles, SchedulingDelay, StreamResult
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, StartError
 from elastic_daemon.wire.corruption_fault import fault_environment
@@ -32,7 +32,6 @@ from watchdog.system import linux
 from watchdog.system.terminal import escape_controls
 
 READY_TIMEOUT_S = 300.0
-STOP_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 0.25
 LOG_TAIL_CHARS = 3000
 
@@ -318,8 +317,11 @@ async def start_daemon(
     scratch_dir = _make_scratch_dir(fallback_dir)
     runtime_dir, log = scratch_dir / "run", log or scratch_dir / "daemon.log"
     display.phase("starting a daemon for the drill")
-    process = _spawn(runtime_dir, log, ranks, options, fault_environment(scratch_dir) if corruptible else {})
-    daemon = DaemonHandle(DaemonEndpoint(runtime_dir, tls=tls), "", process)
+    # A separate state directory keeps the drill and this node's real daemon from affecting each other.
+    command = ["serve", "--host", "127.0.0.1", "--port", 0, "--runtime-dir", runtime_dir]
+    command += ["--state-dir", runtime_dir / "state", *(() if ranks is None else ("--data-parallel-size", ranks))]
+    child = DaemonProcess([*command, *options], log, fault_environment(scratch_dir) if corruptible else None)
+    daemon = DaemonHandle(DaemonEndpoint(runtime_dir, tls=tls), "", child.process)
     daemon.log = log
     try:
         await daemon.wait_until_ready(display, ready_timeout)
@@ -329,7 +331,7 @@ async def start_daemon(
         tail = log.read_text("utf-8", "replace")[-LOG_TAIL_CHARS:]
         raise TemporaryDaemonError(f"{escape_controls(str(error))}; its log ends with:\n{tail}") from error
     finally:
-        _terminate(process)
+        child.stop()
         await daemon.close()
         if daemon.keep_log:
             display.phase(f"the daemon's log is {log}")
@@ -346,34 +348,3 @@ def _make_scratch_dir(fallback_dir: Path | None) -> Path:
             fallback_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             return Path(tempfile.mkdtemp(prefix="drill-", dir=fallback_dir))
     raise StartError("the drill's daemon needs a writable directory: set TMPDIR, or pass --runtime-dir")
-
-
-def _spawn(
-    runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[str], env: Mapping[str, str]
-) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "elastic_daemon.cli", "serve", "--host", "127.0.0.1", "--port", "0"]
-    # A separate state directory keeps the drill and this node's real daemon from affecting each other.
-    command += ["--runtime-dir", str(runtime_dir), "--state-dir", str(runtime_dir / "state")]
-    if ranks is not None:
-        command += ["--data-parallel-size", str(ranks)]
-    command += options
-    parent = os.getpid()
-    with log.open("wb") as output:
-        return subprocess.Popen(
-            command,
-            env={**os.environ, **env},
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,  # Ctrl-C goes to the drill, which then stops the daemon
-            preexec_fn=lambda: linux.die_with_parent(parent),  # noqa: PLW1509 (no other threads yet)
-        )
-
-
-def _terminate(process: subprocess.Popen[bytes]) -> None:
-    process.terminate()
-    try:
-        process.wait(STOP_TIMEOUT_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()

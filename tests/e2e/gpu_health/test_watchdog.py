@@ -156,7 +156,7 @@ def test_xid_79_excludes_the_rank_under_load(watched: Watched) -> None:
     assert verdict["signal"] == "xid:79" and verdict["reason"] in report["cause"]
     assert report["requests"]["lost"] == 0
     assert report["requests"]["replayed"] > 0
-    assert report["seconds"]["detect"] > 0, "bench.detection checks the upper bound"
+    assert report["seconds"]["detect"] > 0, "bench.faults detection checks the upper bound"
     (row,) = [row for row in watched.cluster.health()["ranks"] if row["rank"] == victim]
     assert (row["state"], row["pids"]) == ("excluded", [])
     assert verdict["reason"] in row["reason"]

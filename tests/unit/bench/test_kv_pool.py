@@ -1,9 +1,9 @@
-"""The statistics of bench.kv_pool, and the damage that the chaos run does to a segment."""
+"""The statistics of bench.faults kv_pool, and the damage that the chaos run does to a segment."""
 
 import random
 
 from bench.chaos.pool_faults import FLIPPED_BYTES, flip_bytes
-from bench.kv_pool import longest_waits
+from bench.faults.kv_pool import longest_waits
 
 
 def test_waits_before_the_change_do_not_count():

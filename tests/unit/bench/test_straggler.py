@@ -12,11 +12,11 @@ from typing import Any
 import psutil
 import pytest
 
+from bench.faults.straggler import SLOWDOWN, read_stragglers, run_straggler_trial, throttle_process
 from bench.gpu_drill import scenarios
 from bench.gpu_drill.gpu_faults import run_on_gpu
 from bench.gpu_drill.results import REFUSED, PartResult
 from bench.gpu_drill.session import DrillConfig
-from bench.straggler import SLOWDOWN, read_stragglers, run_straggler_trial, throttle_process
 from elastic_daemon.errors import ElasticError
 from watchdog.status import write_status
 

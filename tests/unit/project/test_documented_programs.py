@@ -98,7 +98,6 @@ def test_every_command_has_help(parser: object, capsys: pytest.CaptureFixture[st
 @pytest.mark.slow
 def test_a_bench_runs(name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys, "argv", [name, *BENCH_SMOKE_ARGS[name]])
-    monkeypatch.setattr("bench.placement.LAYERS", 2)
     try:
         code = import_bench(name).main()
     except SystemExit as exit_info:  # --help exits.

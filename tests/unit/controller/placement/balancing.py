@@ -5,7 +5,6 @@ from statistics import fmean
 
 import numpy as np
 
-from bench.placement import stock_plan
 from elastic_daemon.controller.placement import (
     IntArray,
     expert_safety,
@@ -104,3 +103,14 @@ def simulate_serving(
         moved.append((group.table != before).any(axis=1).mean())
     warmup = int(WARMUP_FRACTION * num_windows)
     return ServingResult(fmean(scores[warmup:]), fmean(moved[warmup:]))
+
+
+def stock_plan(load: IntArray, table: IntArray, ranks: int) -> IntArray:
+    """Return the table [layers, ranks * slots] that vLLM's policy turns `table` into."""
+    import torch  # unit tests import this module too
+    from vllm.distributed.eplb.policy import DefaultEplbPolicy
+
+    groups = nodes = 1
+    before = torch.tensor(table, dtype=torch.int64)
+    plan = DefaultEplbPolicy.rebalance_experts(torch.from_numpy(load), table.shape[1], groups, nodes, ranks, before)
+    return np.asarray(plan)

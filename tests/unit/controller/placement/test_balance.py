@@ -6,13 +6,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bench.placement import SIZES, daemon_workloads
 from elastic_daemon.controller.placement import (
     EMPTY,
     NotEnoughSlots,
     Placement,
     PlacementError,
-    RepairPlan,
     SlotLoad,
     Source,
     balancedness,
@@ -321,11 +319,22 @@ def test_evacuate_by_hand() -> None:
     assert plan.placement.ranks == (0, 1, 2, 3)
 
 
-@pytest.mark.parametrize("size", SIZES, ids=str)
-def test_plans_of_the_largest_size_keep_every_expert(size) -> None:
-    """`bench.placement` measures their speed."""
-    for name, work in daemon_workloads(size).items():
-        result = work()
-        after = result.placement if isinstance(result, RepairPlan) else result
-        assert isinstance(after, Placement)
-        assert not missing(after), name
+@pytest.mark.parametrize(
+    ("experts", "size", "slots", "losses"), [(256, 72, 4, 1), (256, 72, 5, 8), (256, 72, 8, 8), (384, 8, 55, 1)]
+)
+def test_plans_of_the_largest_size_keep_every_expert(experts, size, slots, losses) -> None:
+    layers, ranks, lost, generator = 58, range(size), range(losses), np.random.default_rng(0)
+    hosts = {rank: f"host{rank // 8}" for rank in ranks}
+    placement = initial(experts, layers, ranks, slots, hosts)
+    load = generator.zipf(1.5, (layers, experts)).clip(max=10_000)
+    drifted = (load * generator.normal(1.0, 0.1, load.shape).clip(min=0.5)).astype(np.int64)
+    shrunk, balanced = repair(placement, set(ranks) - set(lost)), respread(placement, ranks, load=load, hosts=hosts)
+    plans = (
+        shrunk,
+        balanced,
+        evacuate(placement, lost),
+        respread(shrunk.placement, ranks, hosts=hosts),
+        respread(shrunk.placement, ranks, load=load, hosts=hosts),
+        respread(balanced.placement, ranks, load=drifted, hosts=hosts),
+    )
+    assert not any(missing(one) for one in (placement, *(plan.placement for plan in plans)))

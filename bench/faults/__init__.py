@@ -1,0 +1,1 @@
+"""Scenarios that inject a fault or a group change into a daemon under load, and their runner."""
