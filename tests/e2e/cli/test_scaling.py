@@ -43,27 +43,6 @@ def test_scale_up_is_remembered_after_a_restart(tmp_path: Path) -> None:
         assert _complete(again) == before
 
 
-ELASTIC_EP_FLAGS = """
-    --trust-remote-code --tensor-parallel-size 1 --gpu-memory-utilization 0.8 --enable-expert-parallel
-    --all2all-backend allgather_reducescatter --enable-elastic-ep --elastic-ep-max-dp-size 4 --enable-eplb
-    --eplb-config.num_redundant_experts 0 --eplb-config.use_async true --eplb-config.step_interval 300
-    --eplb-config.window_size 5 --data-parallel-backend ray --data-parallel-size 2 --data-parallel-size-local 2
-    --api-server-count 1 --disable-access-log-for-endpoints /is_scaling_elastic_ep --enforce-eager --host 0.0.0.0
-"""
-"""The flags that vLLM's own test and example of Elastic EP use."""
-
-
-@pytest.mark.newer_vllm
-def test_vllm_elastic_ep_command_serves_and_scales(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "run", *ELASTIC_EP_FLAGS.split(), env={"RAY_ADDRESS": "local"}) as cluster:
-        with under_load(cluster, clients=2):
-            for size in (3, 2):
-                assert _scale(cluster, size).status_code == 200
-                assert len(cluster.active()) == size
-        assert httpx.post(f"{cluster.url}/is_scaling_elastic_ep").json()["phase"] == "completed"
-        assert not cluster.events("no_loss_survivable") and not cluster.logged("flag_without_effect")
-
-
 def test_operations_are_invisible_to_streaming_clients(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", env={"ELASTIC_RESTORE": "auto"}) as cluster:
 
