@@ -9,6 +9,7 @@ import pytest
 from bench.lib.gateway import write_key
 from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, under_load
 from tests.support.gateway import KEY, Gateway
+from tests.support.messages import numbers_in
 from watchdog.simulator import Simulator
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke, pytest.mark.newer_vllm]
@@ -85,7 +86,7 @@ def test_group_grows_loses_a_gpu_returns_on_its_replacement_and_shrinks(cluster)
         assert_only_rank_was_lost(cluster, 2)
         health = cluster.wait_for(lambda: (now := get_health(cluster))["status"] == "degraded" and now)
         assert (health["data_parallel_size"]["active"], health["ranks"][2]["state"]) == (3, "excluded")
-        assert "Xid 79" in health["last_shrink"]["cause"]
+        assert 79 in numbers_in(health["last_shrink"]["cause"])
 
         replacement = simulator.replace(failed)
         assert cluster.wait_until_ok(120)["ranks"][2]["gpu"] == replacement
