@@ -21,6 +21,7 @@ from elastic_daemon.settings.vllm_flags import (
     FLAG_PREREQUISITES,
     IGNORED_FLAGS,
     PARTLY_SUPPORTED_FLAGS,
+    REASON_MULTI_NODE,
     SECURITY_FLAGS,
     SINCE_0_36,
     SUPPORTED_SERVER_FLAGS,
@@ -53,7 +54,8 @@ elastic-daemon serve ./model --data-parallel-size 4 --max-model-len 8192 --max-n
 Every flag that is not the daemon's own goes to vLLM. `--enable-expert-parallel`, `--enable-eplb`, `--enable-elastic-ep`
 and `--enable-fault-tolerance` ask for what the daemon always does. It recovers by itself, so it does not serve vLLM's
 routes under `/fault_tolerance`. `--elastic-ep-max-dp-size` is `--max-ranks`, and `--data-parallel-backend ray` uses
-[your Ray cluster](hosts.md#ray), if you have one.
+[your Ray cluster](hosts.md#ray), if you have one. `--device-ids` selects real GPUs, as `CUDA_VISIBLE_DEVICES` does.
+[Multi-node flags](hosts.md#keep-your-vllm-commands) work too, except in a YAML file that `engine_flags` names.
 
 An unsupported flag, or an invalid parser, plugin or chat template, ends the daemon with exit status 2 and the reason
 before anything is loaded. As in vLLM, `--help=all` lists all flags and `--help=WORD` searches them. This page omits the
@@ -98,6 +100,7 @@ def render() -> str:
 
 def _refused() -> Iterator[str]:
     rows = [(refusal.option, _condition(refusal), refusal.reason) for refusal in UNSUPPORTED_FLAGS]
+    rows = [row for row in rows if row[2] != REASON_MULTI_NODE]
     for device, refusals in UNSUPPORTED_BY_DEVICE.items():
         rows += [(flag.option, f"{_condition(flag)} with `--device {device}`", flag.reason) for flag in refusals]
     rows += [("--load-format", f"`{value}`", reason) for value, reason in UNSUPPORTED_LOAD_FORMATS.items()]

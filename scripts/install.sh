@@ -109,7 +109,7 @@ make_venv() {
   if [[ "$DEVICE" == cpu ]]; then
     install -d "$DESTDIR${OWN_VENV%/*}"
     PYTHON="$base" bash scripts/setup.sh "$DESTDIR$OWN_VENV"
-    rm "$DESTDIR${OWN_VENV%/*}"/.setup.{log,lock} "$DESTDIR$OWN_VENV/.setup-stamp" # the next run copies the source again
+    rm "$DESTDIR$OWN_VENV/.setup-stamp" # the next run copies the source again
     return
   fi
   "$PYTHON" -I -m venv "$DESTDIR$OWN_VENV"
@@ -136,6 +136,7 @@ install_all() {
   put 0644 systemd/sysusers.conf "$SYSUSERSDIR/elastic-daemon.conf"
   put_rendered 0644 systemd/tmpfiles.conf "$TMPFILESDIR/elastic-daemon.conf"
   put_once 0644 <(settings) "$CONFDIR/elastic-daemon.toml"
+  if [[ "$DEVICE" == cpu ]]; then put_once 0644 <(echo WATCHDOG_FLAGS=--simulated) "$CONFDIR/watchdog.env"; fi
   put_once 0644 systemd/agent.env "$CONFDIR/agent.env"
   put_once 0644 systemd/gateway.env "$CONFDIR/gateway.env"
   put_once 0600 systemd/secrets.env "$CONFDIR/secrets.env"
@@ -150,7 +151,7 @@ install_all() {
     systemd-tmpfiles --create $TMPFILESDIR/elastic-daemon.conf
     systemctl daemon-reload
     \$EDITOR $CONFDIR/elastic-daemon.toml
-    systemctl enable --now elastic-watchdog.service elastic-daemon.service
+    systemctl enable --now elastic-daemon.service
 [install] to keep requests alive when the daemon fails or restarts, set up elastic-gateway.service:
     $DOCDIR/docs/deploy.md
 [install] on a worker node, instead of elastic-daemon.toml and its services:
@@ -168,6 +169,7 @@ uninstall_all() {
   for target in "${COMPLETIONS[@]}"; do
     rm -f "$DESTDIR$PREFIX/${target//@/elastic-daemon}" "$DESTDIR$PREFIX/${target//@/elastic-watchdog}"
   done
+  rm -f "$DESTDIR${OWN_VENV%/*}"/.setup.{log,lock}
   if [[ -f "$DESTDIR$OWN_VENV/pyvenv.cfg" ]]; then rm -rf "$DESTDIR$OWN_VENV"; fi
   for directory in "$DOCDIR" "$PREFIX/lib/elastic-daemon"; do
     if [[ -d "$DESTDIR$directory" ]]; then rmdir --ignore-fail-on-non-empty "$DESTDIR$directory"; fi

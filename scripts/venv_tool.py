@@ -27,14 +27,12 @@ NOT_COMPILED = re.compile(
 
 
 def require_own_environment() -> None:
-    """Exit unless this Python belongs to the project's environment.
+    """Exit unless this Python belongs to a virtual environment.
 
     Without pyvenv.cfg, an environment's python acts as the base interpreter, whose packages must not be modified.
     """
-    venv = ROOT / ".venv"
-    site_inside = SITE.resolve().is_relative_to(venv)
-    if sys.prefix == sys.base_prefix or Path(sys.prefix).resolve() != venv or not site_inside:
-        raise SystemExit(f"{sys.executable} belongs to {sys.prefix}, not to {venv}: nothing was changed")
+    if sys.prefix == sys.base_prefix or not SITE.resolve().is_relative_to(Path(sys.prefix).resolve()):
+        raise SystemExit(f"{sys.executable} belongs to no virtual environment: nothing was changed")
 
 
 def is_damaged(record: Path) -> bool:
@@ -72,7 +70,7 @@ def repair() -> None:
 
 
 def compile_packages() -> int:
-    directories = (SITE, *(ROOT / name for name in PROJECT_PACKAGES))
+    directories = (SITE, *(ROOT / name for name in PROJECT_PACKAGES if not (SITE / name).exists()))
     done = [
         compileall.compile_dir(directory, quiet=1, workers=0, rx=NOT_COMPILED, maxlevels=100)
         for directory in directories

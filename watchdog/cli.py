@@ -209,7 +209,7 @@ def find_runtime_dir() -> Path:
 
 
 def status_command(args: argparse.Namespace) -> int:
-    status = read_status(args.runtime_dir or configured_runtime_dir() or find_runtime_dir())
+    status = read_status(args.runtime_dir)
     print(json.dumps(status, indent=1) if args.json else render_status(status))
     return 1 if status["age_s"] > STATUS_STALE_S else 0
 
@@ -230,6 +230,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     if (problem := describe_joined_flag(sys.argv[1:] if argv is None else argv)) is not None:
         parser.error(problem)
     args = parser.parse_args(argv)
+    if args.command in ("status", "simulate"):
+        args.runtime_dir = args.runtime_dir or configured_runtime_dir() or find_runtime_dir()
     if argv is None and args.command == "run":  # with `argv`, the process belongs to the caller
         exit_on_stop_signal()
         prevent_shadowing_in_children("watchdog")

@@ -11,7 +11,6 @@ from pathlib import Path
 
 from watchdog.gpu_names import resolve_gpu_uuid
 from watchdog.simulator import UNKNOWN_ERROR, GpuState, Simulator, SimulatorError, Throttle
-from watchdog.system.runtime_dir import configured_runtime_dir, default_runtime_dir
 from watchdog.system.terminal import print_error
 
 Inject = Callable[[Simulator, str, argparse.Namespace], str | None]
@@ -44,10 +43,8 @@ def add_simulate_parser(subparsers: argparse._SubParsersAction[argparse.Argument
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    default = configured_runtime_dir() or default_runtime_dir()
-    parser.add_argument(
-        "--runtime-dir", type=Path, default=default, metavar="DIR", help=f"runtime directory (default: {default})"
-    )
+    directory_help = "the daemon's runtime directory (default: the current user's, then the system service's)"
+    parser.add_argument("--runtime-dir", type=Path, metavar="DIR", help=directory_help)
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     listing = actions.add_parser(
         "list", help="show the simulated GPUs and their faults", epilog="example: elastic-watchdog simulate list --json"

@@ -127,7 +127,7 @@ class AuthRules:
         sites = [site.lower() for site in headers.getlist("sec-fetch-site")]
         has_keys = bool(self.keys) or self.admin_key is not None
         if not has_keys and not _names_loopback(headers):
-            return AuthFailure(403, "without a key, control routes accept only localhost or a loopback address as Host")
+            return AuthFailure(403, f"without a key, Host must be localhost or a loopback address. {ADMIN_HINT}")
         # Browsers send Sec-Fetch-Site even where they omit Origin, as for an image, and a page cannot forge it.
         if any(site not in ("same-origin", "none") for site in sites):
             return AuthFailure(403, "control routes reject cross-origin requests")

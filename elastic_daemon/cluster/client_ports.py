@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from elastic_daemon.api.listeners import bind_listener
+from elastic_daemon.api.listeners import bind_listener, is_loopback
 from elastic_daemon.errors import StartError
 from elastic_daemon.node.processes.exit_status import log_child_event
 from elastic_daemon.settings.tls import TlsConfig
@@ -51,9 +51,10 @@ class GatewayArguments(msgspec.Struct, frozen=True):
     parent_pid: int
 
 
-def find_refusal(policy: ClientPolicy, tls: TlsConfig | None) -> tuple[str, str] | None:
+def find_refusal(policy: ClientPolicy, config: PortsConfig) -> tuple[str, str] | None:
     """Return the reason and the remedy if these ports would be less protected than the head's own."""
-    if policy.is_loopback:
+    tls = config.tls
+    if policy.is_loopback and not (is_loopback(config.host) and is_loopback(config.head[0])):
         return "the head node listens only on loopback", "give the head node a --host that other nodes can reach"
     if policy.requires_tls and tls is None:
         return "the head node serves HTTPS", "give this node --ssl-certfile too"
@@ -103,7 +104,7 @@ class ClientPorts:
         self._policy, self._gateway = policy, None
         if policy is None:
             return
-        if (refusal := find_refusal(policy, self._config.tls)) is not None:
+        if (refusal := find_refusal(policy, self._config)) is not None:
             log.error("clients_refused", reason=refusal[0], hint=refusal[1])
         else:
             self._gateway = Child(lambda: _start_gateway(self._config, policy.max_body_bytes), RESTART_POLICY)

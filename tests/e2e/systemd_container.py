@@ -124,7 +124,7 @@ class SystemdContainer:
         (venv / "pyvenv.cfg").write_text("home = /opt/python/bin\ninclude-system-site-packages = false\n")
         build_libraries()  # the service cannot build the simulated driver: its files are read-only
         shutil.copytree(build_dir().parent, venv / build_dir().parent.relative_to(sys.prefix))
-        install = ["make", "--no-print-directory", "install", f"DESTDIR={self._stage}", "VENV=/opt/venv"]
+        install = ["make", "--no-print-directory", "install", f"DESTDIR={self._stage}", "VENV=/opt/venv", "DEVICE=cpu"]
         subprocess.run(install, cwd=ROOT, check=True, capture_output=True)
         self._write(self._stage / "etc/elastic-daemon/elastic-daemon.toml", SETTINGS)
         self._write(self._stage / "etc/elastic-daemon/chat.jinja", "{{ messages[0].content }}")

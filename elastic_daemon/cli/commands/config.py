@@ -8,6 +8,7 @@ from elastic_daemon.settings.reference import config_entries, to_json, to_toml
 from elastic_daemon.settings.resolve import VLLM_TABLE, Layer, closest_name, extract_vllm_table, normalize_key
 from elastic_daemon.settings.sources import SETTING_NAMES, LoadedSettings
 from elastic_daemon.settings.vllm_flag_names import is_vllm_flag
+from elastic_daemon.settings.vllm_flags import REASON_DAEMON_FLAG
 from watchdog.system.terminal import print_error
 
 
@@ -15,6 +16,8 @@ def show_config(loaded: LoadedSettings, *, as_json: bool) -> int:
     """Print the settings. Raises ConfigError for a flag that vLLM does not have, as `serve` would."""
     for name, label in _vllm_flag_names(loaded):
         if not is_vllm_flag(name):
+            if name in SETTING_NAMES:
+                raise ConfigError(f"{label}: {REASON_DAEMON_FLAG}")
             hint = f"; did you mean {closest}?" if (closest := closest_name(name, SETTING_NAMES)) else ""
             raise ConfigError(f"{label}: no such setting or vLLM flag{hint}")
     for warning in loaded.ambiguities:

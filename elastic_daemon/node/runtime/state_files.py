@@ -30,7 +30,7 @@ TARGET_FILE_NAME = "target.json"
 def load_state[T](path: Path, log_prefix: str, parse: Callable[[Mapping[str, Any]], T]) -> T | None:
     """Return the parsed file, or None if it is missing, unreadable or corrupt.
 
-    `parse` rejects the content by raising ValueError, KeyError, TypeError or AttributeError.
+    `parse` rejects the content by raising ValueError, LookupError, TypeError or AttributeError.
     """
     try:
         body = json.loads(path.read_bytes())
@@ -42,7 +42,7 @@ def load_state[T](path: Path, log_prefix: str, parse: Callable[[Mapping[str, Any
     except OSError as error:
         log.warning(f"{log_prefix}_unreadable", file=str(path), error=error.strerror)
         return None
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
         log.warning(f"{log_prefix}_corrupt", **move_corrupt_file(path, error))
         return None
 
@@ -135,5 +135,7 @@ def _parse_target(body: Mapping[str, Any], settings: Settings) -> int | None:
     host, command = socket.gethostname(), _deployment_key(settings)
     if settings.state_dir is None and body.get("host", host) != host and body.get("command", command) != command:
         log.info("target_of_another_deployment", host=body["host"], stored=target)
+        return None
+    if body.get("command", command)[-1] != settings.data_parallel_size:  # the operator has chosen another size since
         return None
     return target

@@ -246,6 +246,9 @@ def _validate_flags(args: Namespace, ranks: int, device: str) -> None:
         warn_replaced("--distributed-executor-backend ray", "mp", "a rank's workers are processes on one node")
     for name, reason in ignored.items():
         warn_ignored(to_flag(name), reason)
+    for name in ("enable_eplb", "enable_expert_parallel"):
+        if getattr(args, name) is False:
+            warn_ignored(to_flag(f"no_{name}"), "experts must be able to move between ranks")
     validate_server_flags(args)
     check_model_location(args.model)
 

@@ -28,6 +28,7 @@ from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.settings.early_flags import expand_config_flag
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.schema import Settings
+from elastic_daemon.settings.vllm_flags import REASON_DAEMON_FLAG
 from elastic_daemon.telemetry.trace_settings import resolve_traces_endpoint
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.checkpoint.download import use_cache_if_hub_down
@@ -177,7 +178,7 @@ def usable_gpu_bytes(config: VllmConfig, ranks_per_gpu: int) -> float:
 def parse_vllm_flags(arguments: Sequence[str]) -> Namespace:
     """Parse with vLLM's parser and the daemon's defaults. Raise ConfigError with the parser's message."""
     parser = VLLM.make_arg_parser(FlexibleArgumentParser(prog="elastic-daemon serve"))
-    parser.set_defaults(dp_sync_interval=DP_SYNC_INTERVAL)
+    parser.set_defaults(dp_sync_interval=DP_SYNC_INTERVAL, enable_eplb=None, enable_expert_parallel=None)
     defaults.accept_removed_flags(parser)
     expanded, messages = expand_config_flag(arguments), io.StringIO()
     try:
@@ -197,6 +198,8 @@ def _suggest_flag(message: str, parser: FlexibleArgumentParser) -> str:
         return ""
     known = {*parser._option_string_actions, *map(to_flag, Settings.model_fields)}
     unknown = [word.partition("=")[0] for word in rest.split() if word.startswith("--")]
+    if misplaced := [flag for flag in unknown if flag in map(to_flag, Settings.model_fields)]:
+        return f"; {misplaced[0]}: {REASON_DAEMON_FLAG}"
     close = [near[0] for flag in unknown if flag not in known and (near := get_close_matches(flag, known, 1, 0.8))]
     return f"; did you mean {' and '.join(close)}?" if close else ""
 

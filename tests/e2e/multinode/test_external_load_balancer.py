@@ -40,6 +40,7 @@ def test_external_lb_with_one_server_per_rank(tmp_path: Path, socket_dir: Path) 
     """These are the flags of vLLM's fault tolerance. On one machine, its servers need no --hosts-key."""
     rpc_port, port = find_free_ports(1), find_free_ports(1)
     line = ("--data-parallel-size", "3", "--data-parallel-rpc-port", str(rpc_port), "--state-dir", str(tmp_path / "s"))
+    line += ("--host", "127.0.0.1")
     line += ("--enable-fault-tolerance", "--fault-tolerance-config", '{"engine_recovery_timeout_sec": 20}')
     second = (*line, "--data-parallel-rank", "1", "--port", str(port), "--shutdown-timeout", "60")
     log = tmp_path / "second.log"

@@ -46,6 +46,17 @@ def test_start_returns_once_requests_are_served(machine: SystemdContainer) -> No
     assert len(segments.split()) == 2, "the KV pool works in the sandbox"
 
 
+def test_root_can_break_and_replace_a_gpu_of_the_service(machine: SystemdContainer) -> None:
+    def status() -> str:
+        return machine.control("/health")["status"]
+
+    wait_until(lambda: machine.control("/health")["watchdog"]["state"] == "alive", 60, "the watchdog has connected")
+    machine.run("elastic-watchdog", "simulate", "lose", "--gpu", "1")
+    wait_until(lambda: status() == "degraded", 60, "the GPU's rank is excluded")
+    machine.run("elastic-watchdog", "simulate", "replace", "--gpu", "1")
+    wait_until(lambda: status() == "ok", 120, "the rank has rejoined")
+
+
 def test_reload_returns_once_it_is_complete(machine: SystemdContainer) -> None:
     before = machine.processes()
     machine.run("systemctl", "reload", DAEMON)

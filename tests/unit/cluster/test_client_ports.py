@@ -22,6 +22,10 @@ HTTPS = replace(OPEN, requires_tls=True)
 MUTUAL = replace(HTTPS, requires_client_certs=True)
 
 
+def make_config(host, head, tls=None):
+    return PortsConfig(host, (8000,), tls, (head, 8400), "hosts.pem", 30.0)
+
+
 @pytest.mark.parametrize(
     ("policy", "cert_reqs", "is_refused"),
     [
@@ -36,7 +40,15 @@ MUTUAL = replace(HTTPS, requires_client_certs=True)
 )
 def test_ports_need_the_protection_of_the_head(policy, cert_reqs, is_refused):
     tls = None if cert_reqs is None else TlsConfig("cert.pem", cert_reqs=cert_reqs)
-    assert (find_refusal(policy, tls) is not None) is is_refused
+    assert (find_refusal(policy, make_config("0.0.0.0", "head.example", tls)) is not None) is is_refused
+
+
+@pytest.mark.parametrize(
+    ("host", "head", "is_refused"),
+    [("127.0.0.1", "127.0.0.1", False), ("0.0.0.0", "127.0.0.1", True), ("127.0.0.1", "192.0.2.1", True)],
+)
+def test_a_head_on_loopback_is_reachable_only_from_its_own_host(host, head, is_refused):
+    assert (find_refusal(replace(OPEN, is_loopback=True), make_config(host, head)) is not None) is is_refused
 
 
 @pytest.fixture

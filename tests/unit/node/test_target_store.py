@@ -130,12 +130,19 @@ def test_state_dir_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize(
-    ("host", "ranks", "has_state_dir", "expected"),
-    [("a", 4, False, 3), ("b", 4, False, 3), ("a", 6, False, 3), ("b", 6, False, None), ("b", 6, True, 3)],
+    ("host", "changes", "has_state_dir", "expected"),
+    [
+        ("a", {}, False, 3),
+        ("b", {}, False, 3),
+        ("a", {"model": "org/other"}, False, 3),
+        ("b", {"model": "org/other"}, False, None),
+        ("b", {"model": "org/other"}, True, 3),
+        ("a", {"data_parallel_size": 6}, True, None),
+    ],
 )
-def test_other_job_with_same_home_has_its_own_target(tmp_path, monkeypatch, host, ranks, has_state_dir, expected):
+def test_other_job_or_size_has_its_own_target(tmp_path, monkeypatch, host, changes, has_state_dir, expected):
     directories = {"runtime_dir": tmp_path, **({"state_dir": tmp_path} if has_state_dir else {})}
     monkeypatch.setattr("socket.gethostname", lambda: "a")
     save_target(load_settings({**directories, "data_parallel_size": 4}), 3)
     monkeypatch.setattr("socket.gethostname", lambda: host)
-    assert load_target(load_settings({**directories, "data_parallel_size": ranks})) == expected
+    assert load_target(load_settings({**directories, "data_parallel_size": 4, **changes})) == expected

@@ -203,4 +203,4 @@ def test_daemon_and_watchdog_share_the_default_runtime_dir(
 ) -> None:
     for name, value in variables.items():
         clean_environment.setenv(name, value)
-    assert default_runtime_dir() == Settings().runtime_dir == parse("list").runtime_dir
+    assert default_runtime_dir() == Settings().runtime_dir

@@ -12,6 +12,7 @@ import structlog
 
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.api.group_reports import RecoveryHistory
+from elastic_daemon.api.listeners import is_loopback
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.adapters import AdapterCatalog
 from elastic_daemon.controller.membership import Status
@@ -269,7 +270,9 @@ class FrontendLink:
 
 
 def make_frontend_settings(settings: Settings) -> FrontendSettings:
-    rules = make_auth_rules(settings)
+    rules, hub_host = make_auth_rules(settings), (settings.hosts_listen or "").rpartition(":")[0]
+    # A daemon on loopback trusts its clients as local users, so other machines must not bring it theirs.
+    admits_workers_clients = bool(hub_host) and (not rules.loopback or is_loopback(hub_host))
     return FrontendSettings(
         keys=rules.keys,
         admin_key=rules.admin_key,
@@ -284,6 +287,5 @@ def make_frontend_settings(settings: Settings) -> FrontendSettings:
         ignore_rank_header=settings.ignore_rank_header,
         gateway_key=settings.gateway_secret,
         runtime_lora=settings.runtime_lora,
-        # A daemon on loopback trusts its clients as local users, so worker nodes must not bring it others.
-        hosts_key=None if settings.hosts_listen is None or rules.loopback else str(settings.hosts_key),
+        hosts_key=str(settings.hosts_key) if admits_workers_clients else None,
     )

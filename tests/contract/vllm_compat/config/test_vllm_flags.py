@@ -15,10 +15,10 @@ from elastic_daemon.api import edge, route_policy
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend import dry_run, http_server, openai_app
 from elastic_daemon.settings.reference import MASK, SECRET_ENGINE_FLAGS, mask_flags
+from elastic_daemon.settings.schema import BUNDLED_MODEL
 from elastic_daemon.settings.vllm_flags import (
     DAEMON_FLAGS,
     IGNORED_FLAGS,
-    REASON_DAEMON_FLAG,
     SUPPORTED_SERVER_FLAGS,
     UNSUPPORTED_BY_DEVICE,
     UNSUPPORTED_FLAGS,
@@ -29,8 +29,8 @@ from elastic_daemon.settings.vllm_flags import (
     find_unsupported_flags,
 )
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.config import server_flags
-from elastic_daemon.vllm_compat.config.accept_or_refuse import resolve_expert_slots
+from elastic_daemon.vllm_compat.config import accept_or_refuse, server_flags
+from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment, resolve_expert_slots
 from elastic_daemon.vllm_compat.config.build import DP_SYNC_INTERVAL, parse_vllm_flags
 from tests.contract.rank.installed import LATER_FLAGS
 
@@ -113,7 +113,8 @@ def test_supported_flags_are_read_by_code_that_runs() -> None:
     root = Path(vllm.__file__).parent
     files = [path for pattern in FLAG_READERS for path in root.glob(pattern)]
     ours = [
-        Path(str(module.__file__)) for module in (dry_run, edge, http_server, openai_app, route_policy, server_flags)
+        Path(str(module.__file__))
+        for module in (accept_or_refuse, dry_run, edge, http_server, openai_app, route_policy, server_flags)
     ]
     source = "".join(path.read_text(encoding="utf-8") for path in (*files, *ours))
     source = source.partition("class BaseFrontendArgs")[0] + source.partition("def resolve_default_chat")[2]
@@ -138,19 +139,29 @@ def test_distributed_timeouts_point_to_start_timeout(parser: argparse.ArgumentPa
     assert "--start-timeout" in reason
 
 
-@pytest.mark.parametrize("arguments", [["--api-ke", "x"], ["-dp", "8"], ["--host=0.0.0.0"], ["--port", "1"]])
-def test_daemon_flags_among_vllm_flags_are_detected(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
+def test_abbreviated_security_flag_is_detected(parser: argparse.ArgumentParser) -> None:
     defaults = vars(parser.parse_args([]))
     assert find_misplaced_security_flags(defaults, defaults) == []
-    given = vars(parser.parse_args(arguments))
-    if arguments[0] == "--api-ke":
-        assert (find_misplaced_security_flags(given, defaults), find_ignored_flags(given, defaults)) == (
-            ["--api-key"],
-            {},
-        )
-    else:
-        (reason,) = find_ignored_flags(given, defaults).values()
-        assert reason == REASON_DAEMON_FLAG and not find_misplaced_security_flags(given, defaults)
+    assert find_misplaced_security_flags(vars(parser.parse_args(["--api-ke", "x"])), defaults) == ["--api-key"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "warned"),
+    [
+        ("--enable-elastic-ep --enable-fault-tolerance --elastic-ep-max-dp-size 4 --port 1 --device-ids 0,1", []),
+        ("--distributed-executor-backend ray", ["--distributed-executor-backend ray"]),
+        ("--async-scheduling", ["--async-scheduling"]),
+        ("--no-enable-eplb", ["--no-enable-eplb"]),
+        ("--fault-tolerance-config.engine_recovery_timeout_sec 5", ["--fault-tolerance-config"]),
+    ],
+)
+def test_flags_that_the_daemon_implements_leave_vllms_own_version_off(arguments: str, warned: list[str]) -> None:
+    with structlog.testing.capture_logs() as logs:
+        parallel = build_deployment(
+            ["--model", str(BUNDLED_MODEL), *arguments.split()], 2, 1, "cpu"
+        ).config.parallel_config
+    assert [line["flag"] for line in logs if "flag" in line] == warned
+    assert not parallel.enable_elastic_ep and not parallel.enable_fault_tolerance and parallel.enable_eplb
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
@@ -171,9 +182,7 @@ def test_defaults_are_never_refused(parser: argparse.ArgumentParser, device: str
         ["--data-parallel-backend", "ray"],
         ["--nnodes", "2"],
         ["--headless"],
-        ["--enable-elastic-ep"],
-        ["--enable-fault-tolerance"],
-        ["--distributed-executor-backend", "ray"],
+        ["--distributed-executor-backend", "external_launcher"],
         ["--worker-cls", "my.Worker"],
         ["--scheduler-cls", "my.Scheduler"],
         ["--additional-config", '{"a": 1}'],
@@ -182,7 +191,6 @@ def test_defaults_are_never_refused(parser: argparse.ArgumentParser, device: str
         ["--middleware", "my.Middleware"],
         ["--uds", "/tmp/x"],
         ["--grpc"],
-        ["--async-scheduling"],
         ["--quantization", "fp8"],
         ["--load-format", "dummy"],
     ],
