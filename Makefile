@@ -34,25 +34,25 @@ drill-gateway: setup ## kill a front end and a whole daemon behind a gateway, un
 serve: setup ## run the daemon (ARGS="...")
 	@exec .venv/bin/elastic-daemon serve $(ARGS)
 
-quick: setup ## lint and run the fastest unit tests (1 minute)
-	@.venv/bin/python -m ruff check . && SIM_SCHEDULES=300 .venv/bin/python -m pytest tests/unit -q -n 2 --dist worksteal -m "not long and not slow" --hypothesis-profile=quick $(PYTEST_ARGS)
+quick: ## lint and run the fast unit tests (2 minutes)
+	@$(MAKE) --no-print-directory test STAGES=unit
 
-test: setup ## run the static checks and the fast tests (17 minutes on 2 cores)
-	@bash scripts/test.sh --with-checks
+test: setup ## lint, run the fast tests, and take a daemon through every fault (5 minutes on 2 cores)
+	@.venv/bin/python -m ruff check . && bash scripts/test.sh
 
 test-all: setup ## run the static checks and every test; required before a release
 	@bash scripts/test_all.sh
 
-test-newer: setup ## repeat the version-dependent tests with vLLM 0.36, on CPU
+test-newer: setup # repeat the version-dependent tests with vLLM 0.36, on CPU
 	@bash scripts/test_newer.sh
 
-test-cuda-build: setup ## check the daemon with vLLM's CUDA build, without a GPU (18 GB; STAGES=zygote is quick)
+test-cuda-build: setup # check the daemon with vLLM's CUDA build, without a GPU (18 GB; STAGES=zygote is quick)
 	@bash scripts/test_cuda_build.sh $(STAGES)
 
-test-multimodal: setup ## test multimodal models, with a private copy of torchvision
+test-multimodal: setup # test multimodal models, with a private copy of torchvision
 	@bash scripts/test.sh multimodal
 
-test-kubernetes: setup ## inject faults in a disposable cluster (ARGS="--context NAME --image IMAGE")
+test-kubernetes: setup # inject faults in a disposable cluster (ARGS="--context NAME --image IMAGE")
 	@exec .venv/bin/python -m bench.kubernetes $(ARGS)
 
 check: setup ## check lint, formatting and types

@@ -4,14 +4,14 @@
 #
 #   scripts/test.sh [OPTION...] [SUITE]
 #
-#   fast           tests without the `slow` marker (default)
-#   slow           slow tests, except those of the next two suites
+#   fast           unit and contract tests without the markers `long` and `slow`, and the `smoke` tests (default)
+#   long           the other tests that CI runs with the installed vLLM
+#   slow           all others, except those of the next two suites
 #   multimodal     tests that need torchvision
 #   serial         tests that need every core, one at a time
 #   newer          tests marked `newer_vllm`, and the stage simulated_cuda; scripts/test_newer.sh sets up the environment
 #
-#   --with-checks  run scripts/check.sh in parallel with the first stage
-#   --ci           run only those of the suite's tests that .ci/SUITE-tests.txt lists
+#   --ci           omit the `slow` cases of `serial`, and of the contract tests of `newer`
 #   --keep-going   run the remaining stages after a failure
 #
 #   STAGES="unit contract"      run only these stages
@@ -21,6 +21,8 @@
 # JUnit reports are written to .test-reports/SUITE/STAGE.xml.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+unset PYTHONDONTWRITEBYTECODE # or every process would compile the tests again
 
 ALL_STAGES=(unit contract e2e chaos gpu simulated_cuda)
 
@@ -35,31 +37,35 @@ declare -A PARALLELISM=(
   [simulated_cuda]=""
 )
 
-suite=fast with_checks="" ci_only="" keep_going=""
+suite=fast not_slow="" keep_going=""
 for argument in "$@"; do
   case "$argument" in
-    --with-checks) with_checks=1 ;;
-    --ci) ci_only=1 ;;
+    --ci) not_slow=" and not slow" ;;
     --keep-going) keep_going=1 ;;
     *) suite=$argument ;;
   esac
 done
 
-# tests/conftest.py rejects a marker in a stage that its suite does not run.
-suite_stages="unit contract e2e chaos gpu"
+# `daemon_markers` selects in the stages that start whole daemons. CI runs each of their tests once: with the newer vLLM
+# if it has that marker. tests/conftest.py rejects a marker in a stage that its suite does not run.
+suite_stages="unit contract e2e chaos gpu" daemon_markers=""
 case "$suite" in
-  fast) markers="not slow" ;;
-  slow) markers="slow and not multimodal and not serial" ;;
+  fast)
+    markers="not long and not slow" daemon_markers=smoke suite_stages="unit contract e2e"
+    export SIM_SCHEDULES=${SIM_SCHEDULES:-100}
+    ;;
+  long) markers="(long or gpu) and not slow" daemon_markers="not (slow or smoke or serial or newer_vllm)" ;;
+  slow) markers=slow daemon_markers="(slow or newer_vllm) and not (smoke or multimodal or serial)" ;;
   multimodal)
     markers=multimodal suite_stages=chaos
     bash scripts/torchvision_for_tests.sh
     export PYTHONPATH=$PWD/.venv/torchvision${PYTHONPATH:+:$PYTHONPATH}
     ;;
   serial)
-    markers=serial suite_stages=chaos
+    markers="serial$not_slow" suite_stages=chaos
     PARALLELISM[chaos]=""
     ;;
-  newer) markers=newer_vllm suite_stages="contract e2e chaos simulated_cuda" ;;
+  newer) markers="newer_vllm$not_slow" daemon_markers=newer_vllm suite_stages="contract e2e chaos simulated_cuda" ;;
   *)
     printf '[test] unknown suite or option: %s\n' "$suite" >&2
     exit 2
@@ -90,7 +96,7 @@ rm -rf "$reports"
 mkdir -p "$reports"
 echo "*" >.test-reports/.gitignore
 scratch=$(mktemp -d)
-fork_server="" checks=""
+fork_server=""
 trap 'if [[ -n "$fork_server" ]]; then kill "$fork_server" 2>/dev/null || true; fi; rm -rf "$scratch"' EXIT
 
 # Importing vLLM takes 11 s, so all pytest workers fork their programs from one process that has already imported it.
@@ -100,33 +106,18 @@ if [[ " ${stages[*]} " =~ \ (contract|e2e|chaos)\  ]]; then
   fork_server=$!
 fi
 
-if [[ -n "$with_checks" ]]; then
-  bash scripts/check.sh >"$scratch/checks" 2>&1 &
-  checks=$!
-fi
-
 failed=()
-wait_for_checks() {
-  if [[ -z "$checks" ]]; then return; fi
-  wait "$checks" || failed+=(checks)
-  checks=""
-  cat "$scratch/checks"
-}
-
 for stage in "${stages[@]}"; do
   paths=("tests/$stage") selection=$markers environment=()
+  if [[ "$stage" =~ e2e|chaos ]]; then selection=${daemon_markers:-$markers}; fi
   if [[ "$stage" == simulated_cuda ]]; then
     # The stand-ins take effect on import, so pytest starts a fork server of its own.
     selection="" environment=(-u TESTS_FORK_SERVER SIMULATED_CUDA=1)
   fi
-  if [[ -n "$ci_only" ]]; then mapfile -t paths < <(grep -oE "^tests/$stage\b\S*" ".ci/$suite-tests.txt"); fi
-  if [[ "$selection" == newer_vllm ]]; then
-    # Collect only the files that use the marker: some others import modules that a newer vLLM no longer has.
-    mapfile -t paths < <(for path in "${paths[@]}"; do
-      if [[ -d "$path" ]]; then grep -rl --include='test_*.py' 'mark\.newer_vllm' "$path" | sort; else echo "$path"; fi
-    done)
+  if [[ "$selection" =~ ^(newer_vllm|smoke) ]]; then
+    # Collect only the files that use the marker: it is faster, and some others import what a newer vLLM no longer has.
+    mapfile -t paths < <(grep -rl --include='test_*.py' "mark\.${BASH_REMATCH[1]}" "tests/$stage" | sort)
   fi
-  if ((${#paths[@]} == 0)); then continue; fi
   printf '[test] %s %s: pytest -m "%s" %s\n' "$suite" "$stage" "$selection" "${pytest_args[*]}"
   read -ra parallelism <<<"${PARALLELISM[$stage]}"
   pytest=pytest
@@ -137,10 +128,8 @@ for stage in "${stages[@]}"; do
   # Status 5 means that no test was selected, which only a filter can excuse.
   if ((status == 5)) && [[ -n "$selection${pytest_args[*]}" ]]; then status=0; fi
   if ((status != 0)); then failed+=("$stage"); fi
-  wait_for_checks
   if ((${#failed[@]})) && [[ -z "$keep_going" ]]; then break; fi
 done
-wait_for_checks
 
 .venv/bin/python -m tests.support.junit_summary "$reports"
 if ((${#failed[@]})); then

@@ -5,13 +5,15 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
 rm -rf .test-reports
 failed=()
-ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going --with-checks fast || failed+=(fast)
-ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going slow || failed+=(slow)
+bash scripts/check.sh || failed+=(checks)
+for suite in fast long slow; do
+  SIM_SCHEDULES=1000 ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going "$suite" || failed+=("$suite")
+done
 bash scripts/test.sh multimodal || failed+=(multimodal)
 bash scripts/test_oldest_python.sh || failed+=(oldest-python)
 bash scripts/test_newer.sh || failed+=(newer-vllm)
 bash scripts/test_cuda_build.sh || failed+=(cuda-build)
-WITH_RAY=1 bash scripts/test.sh serial || failed+=(serial)
+bash scripts/test.sh serial || failed+=(serial)
 
 .venv/bin/python -m tests.support.junit_summary .test-reports/*
 if ((${#failed[@]})); then

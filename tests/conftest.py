@@ -21,21 +21,25 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
     print_blob=True,
 )
-settings.register_profile("quick", settings.get_profile("elastic"), max_examples=10)
 settings.register_profile("deep", settings.get_profile("elastic"), max_examples=2000, derandomize=False)
 settings.load_profile("elastic")
 # Otherwise Hypothesis draws examples from the constants of all modules that a worker has imported, which vary.
 providers.is_local_module_file = lambda _: False
 
-MARKER_STAGES = {"multimodal": ("chaos",), "serial": ("chaos",), "newer_vllm": ("contract", "e2e", "chaos")}
+MARKER_STAGES = {
+    "smoke": ("e2e",),
+    "multimodal": ("chaos",),
+    "serial": ("chaos",),
+    "newer_vllm": ("contract", "e2e", "chaos"),
+}
 """The stages in which scripts/test.sh looks for each marker."""
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Reject marker combinations that would drop a test from its suite."""
     markers = {marker.name for marker in item.iter_markers()}
-    if "slow" not in markers and (names := markers & {"multimodal", "serial"}):
-        raise pytest.UsageError(f"{item.nodeid}: the marker {min(names)} requires the marker slow")
+    if "multimodal" in markers and "slow" not in markers:
+        raise pytest.UsageError(f"{item.nodeid}: the marker multimodal requires the marker slow")
     stage = item.path.relative_to(Path(__file__).parent).parts[0]
     for name in markers & MARKER_STAGES.keys():
         if stage not in MARKER_STAGES[name]:

@@ -229,7 +229,9 @@ class Cluster(DaemonProcess):
     def find_processes(self, title: str) -> list[int]:
         """Return the pids of the daemon's processes with this title, such as `zygote` or `front end`."""
         wanted = f"elastic-daemon: {title}"
-        return [pid for pid in self.descendants() if proc.read(pid, "cmdline").strip("\0") == wanted]
+        found = [pid for pid in self.descendants() if proc.read(pid, "cmdline").strip("\0") == wanted]
+        # A child that was just forked still has its parent's title.
+        return [pid for pid in found if not any(pid in descendants(other) for other in found if other != pid)]
 
     @property
     def supervisor_pid(self) -> int:

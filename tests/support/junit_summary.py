@@ -1,11 +1,9 @@
 """Print passed, failed and skipped counts per stage from the JUnit reports that scripts/test.sh writes.
 
-Skips whose reason is not in .ci/allowed-skips.txt are listed above the counts. With --strict, so are the lines of
-.ci/SUITE-tests.txt that selected no test.
+Skips whose reason is not in .ci/allowed-skips.txt are listed above the counts.
 """
 
 import argparse
-import re
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -14,8 +12,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from xml.etree import ElementTree
 
-CI_DIR = Path(__file__).resolve().parents[2] / ".ci"
-ALLOWLIST = CI_DIR / "allowed-skips.txt"
+ALLOWLIST = Path(__file__).resolve().parents[2] / ".ci" / "allowed-skips.txt"
 ROW = "{:<32}{:>8}{:>8}{:>9}{:>9}"
 
 
@@ -28,7 +25,6 @@ class StageResult:
     passed: int = 0
     failed: int = 0
     skips: Counter[str] = field(default_factory=Counter)
-    tests: list[str] = field(default_factory=list)  # as in tests.unit.test_file.test_name[case]
 
 
 def read_report(path: Path) -> StageResult:
@@ -36,7 +32,6 @@ def read_report(path: Path) -> StageResult:
     seconds = sum(float(suite.get("time", 0)) for suite in root.iter("testsuite"))
     result = StageResult(f"{path.parent.name} {path.stem}", seconds)
     for case in root.iter("testcase"):
-        result.tests.append(f"{case.get('classname')}.{case.get('name')}")
         if case.find("failure") is not None or case.find("error") is not None:
             result.failed += 1
         elif (skipped := case.find("skipped")) is not None:
@@ -58,18 +53,6 @@ def read_allowlist(path: Path) -> list[str]:
     return [line for line in map(str.strip, path.read_text().splitlines()) if line and not line.startswith("#")]
 
 
-def read_listed(suite: str) -> list[str]:
-    """Return the directories, files and tests that CI runs of this suite. It runs all of a suite without a list."""
-    path = CI_DIR / f"{suite}-tests.txt"
-    return [line.split()[0] for line in read_allowlist(path)] if path.exists() else []
-
-
-def find_unused(listed: Sequence[str], tests: Sequence[str]) -> list[str]:
-    """Return the lines that match no test, because it was renamed or its markers exclude it."""
-    patterns = {line: re.escape(re.sub(r"\.py::|/", ".", line).removesuffix(".py")) + r"($|[.\[])" for line in listed}
-    return [line for line, pattern in patterns.items() if not any(re.match(pattern, test) for test in tests)]
-
-
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("suites", nargs="+", type=Path, metavar="DIRECTORY", help="the reports of one suite")
@@ -86,9 +69,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         stages = [read_report(path) for path in sorted(suite.glob("*.xml"), key=lambda path: path.stat().st_mtime)]
         if not any(stage.passed for stage in stages):
             problems.append(f"{suite.name}: no test passed")
-        if args.strict:
-            unused = find_unused(read_listed(suite.name), [test for stage in stages for test in stage.tests])
-            problems += [f"{suite.name}: no test ran for {line}" for line in unused]
         results += stages
     problems += [
         f"{result.name}: {count} skipped for a reason that is not in .ci/{ALLOWLIST.name}: {reason}"

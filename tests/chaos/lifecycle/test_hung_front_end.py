@@ -8,7 +8,7 @@ import pytest
 from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S
 from tests.e2e.cluster import Cluster, assert_correct_output
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 
 def test_hung_front_end_is_replaced_and_ranks_keep_running(tmp_path):

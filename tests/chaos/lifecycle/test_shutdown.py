@@ -162,7 +162,6 @@ def test_requests_complete_when_every_process_on_every_node_gets_sigterm(tmp_pat
 
 
 @pytest.mark.parametrize(("number", "servers"), [(signal.SIGKILL, "2"), (signal.SIGSTOP, "1")], ids=["dies", "hangs"])
-@pytest.mark.slow
 def test_requests_complete_when_a_rank_is_lost_during_shutdown(
     tmp_path: Path, number: signal.Signals, servers: str
 ) -> None:

@@ -145,7 +145,6 @@ def test_drain_and_automation_switch_survive_failover(cluster: Cluster) -> None:
     assert_correct_output(cluster)
 
 
-@pytest.mark.slow
 def test_hung_supervisor_is_replaced(cluster: Cluster) -> None:
     supervisor = cluster.supervisor_pid
     with under_load(cluster):

@@ -14,7 +14,7 @@ import pytest
 from elastic_daemon.controller.policy import Policy
 from tests.e2e.cluster import Cluster, assert_correct_output
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 FENCE_TIMEOUT_S = Policy(target=1, experts=1, slots=1).fence_timeout_s
 

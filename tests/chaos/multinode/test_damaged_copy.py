@@ -14,7 +14,7 @@ from tests.e2e.cluster import BUNDLED_COPY_FLAGS, START_TIMEOUT_S, Cluster, asse
 from tests.support.certificates import make_hosts_key
 from tests.support.checkpoints import damage_tensor
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 TENSOR = "model.layers.0.mlp.experts.0.down_proj.weight"
 """The arithmetic audit uses it too, and must not blame a GPU for it."""

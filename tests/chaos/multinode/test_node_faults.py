@@ -14,7 +14,7 @@ from tests.chaos.worker_node import WorkerNode, require_namespaces
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
 from tests.support.certificates import make_hosts_key
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 PORT = 7700
 

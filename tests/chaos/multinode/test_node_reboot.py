@@ -11,7 +11,7 @@ from tests.support.certificates import make_hosts_key
 from watchdog.simulator import Simulator
 from watchdog.status import read_status
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 REBOOT = 2
 HEAD_RANKS, WORKER_RANKS = 3, 4
@@ -25,6 +25,7 @@ def fall_off_the_bus(runtime_dir, gpus):
             simulator.recovery_action(gpu, REBOOT)
 
 
+@pytest.mark.newer_vllm
 def test_node_that_needs_a_reboot_is_excluded_unless_it_is_the_last(tmp_path, socket_dir):
     key = make_hosts_key(tmp_path / "hosts.pem")
     head = f"127.0.0.1:{find_free_ports()}"

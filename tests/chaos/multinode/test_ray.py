@@ -20,12 +20,7 @@ from tests.e2e.service_manager import wait_until
 from tests.support import proc
 from tests.support.certificates import make_hosts_key
 
-pytestmark = [
-    pytest.mark.chaos,
-    pytest.mark.slow,
-    pytest.mark.serial,
-    pytest.mark.skipif("WITH_RAY" not in os.environ, reason="Ray needs two cores for itself: set WITH_RAY=1"),
-]
+pytestmark = [pytest.mark.chaos, pytest.mark.serial]
 
 PORT = 7700
 RAY_PORT = 6399
@@ -161,6 +156,7 @@ def simulate(node: WorkerNode, *fault: str) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_lost_gpu_is_replaced_and_the_surplus_node_is_released(ray: RayCluster, socket_dir: Path) -> None:
     key, first = socket_dir / "hosts.pem", ray.other
     listen = ("--hosts-listen", f"{first.head_address}:{PORT}", "--hosts-key", str(key))
@@ -204,6 +200,7 @@ def test_lost_gpu_is_replaced_and_the_surplus_node_is_released(ray: RayCluster, 
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow
 def test_a_node_is_booked_under_load_and_returned_when_idle(ray: RayCluster, socket_dir: Path) -> None:
     listen = ("--hosts-listen", f"{ray.other.head_address}:{PORT}", "--hosts-key", str(socket_dir / "hosts.pem"))
     ranks = ("--data-parallel-size", "2", "--local-ranks", "2", "--ranks-per-host", "1", "--max-ranks", "3")

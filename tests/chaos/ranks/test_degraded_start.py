@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.cluster import Cluster
 from watchdog.simulator.simulator import state_path
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 RANKS, LOST = 4, 1
 OPTIONS = ("--data-parallel-size", str(RANKS), "--survive-losses", "2", "--gpu-probation", "1", "--restore", "auto")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.cluster import PROMPTS, Cluster, expected_streams
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 FLAGS = ("--data-parallel-size", "3", "--max-num-seqs", "2")
 ENDLESS, CHECKED = 2000, 300

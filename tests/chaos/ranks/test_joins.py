@@ -9,7 +9,7 @@ from bench.lib.load_generator import LoadGenerator
 from elastic_daemon.cli.drill.load import make_prompts, run_streams
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 TOKENS = 60
 FLAGS = ("-dp", "1", "--max-ranks", "2", "--dtype", "float32", "--max-model-len", "256", "--watchdog", "off")

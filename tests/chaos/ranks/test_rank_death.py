@@ -106,7 +106,6 @@ def test_second_death_during_the_recovery_of_the_first(all_serving: Cluster) -> 
     assert lost == {1, 3}
 
 
-@pytest.mark.slow
 def test_replayed_requests_resume_before_waiting_ones_start(all_serving: Cluster) -> None:
     """Two thirds of the requests wait for one of the 64 batch slots, so each survivor has a queue of two batches."""
     prompts, tokens = PROMPTS * 12, 40
@@ -138,7 +137,6 @@ def test_missing_experts_come_from_the_checkpoint(start_cluster: StartCluster) -
     cluster.verify_experts()
 
 
-@pytest.mark.slow
 def test_three_of_five_ranks_can_be_lost(start_cluster: StartCluster) -> None:
     cluster = start_cluster("--data-parallel-size", "5", "--survive-losses", "3")
     for victims in ((0,), (1, 2)):

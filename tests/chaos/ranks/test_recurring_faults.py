@@ -14,7 +14,7 @@ from elastic_daemon.node.processes.startup import NO_CORE_LIMIT
 from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, assert_same, expected_streams, run_streams
 from tests.support.messages import numbers_in
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 
 def broken_links(rank: int | None) -> dict[str, str]:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.e2e.cluster import Cluster, under_load
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 RANKS, MAX_RANKS = 4, 5
 OPTIONS = ("--data-parallel-size", str(RANKS), "--max-ranks", str(MAX_RANKS), "--spare-gpus", str(MAX_RANKS - RANKS))

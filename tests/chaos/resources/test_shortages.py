@@ -22,7 +22,7 @@ from tests.support.messages import numbers_in
 from watchdog.heartbeat.hang_detector import FindingReason
 from watchdog.policy.state import StateStore
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 LEAN = ("--data-parallel-size", "3", "--eplb-config", '{"num_redundant_experts": 8}')
 """So few redundant experts that every loss removes the only copy of some."""
@@ -117,6 +117,7 @@ def test_survivors_outlast_a_brief_shortage_of_file_descriptors(tmp_path: Path) 
         assert [event["rank"] for event in cluster.events("rank_excluded")] == [1]
 
 
+@pytest.mark.newer_vllm
 def test_rank_without_a_heartbeat_page_is_found_by_a_fence(tmp_path: Path) -> None:
     """This happens to a rank that starts on a full disk. When it hangs, the watchdog cannot blame any rank."""
     with served(tmp_path, "--watchdog-flags=--standstill 3600") as cluster:

@@ -15,7 +15,7 @@ from elastic_daemon.settings.schema import Settings
 from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from tests.contract.frontend.scripted_app import ScriptedApp
 
-pytestmark = pytest.mark.newer_vllm
+pytestmark = [pytest.mark.newer_vllm, pytest.mark.long]
 
 COMPLETIONS, CHAT, RESPONSES = "/v1/completions", "/v1/chat/completions", "/v1/responses"
 MESSAGES = [{"role": "user", "content": "add 1 + 2"}]

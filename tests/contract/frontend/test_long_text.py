@@ -7,7 +7,7 @@ from vllm.renderers.params import TokenizeParams
 from elastic_daemon.frontend.sandbox.long_text import prepare_text_for_tokenizing
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.newer_vllm]
 
 TEXT = "".join(f"add {number} + 1 " for number in range(30_000))
 

@@ -18,7 +18,7 @@ from tests.contract.models.planned_commands import planned_command
 from tests.contract.models.published_models import MODELS
 from tests.support.plans import DISTINCT_MODELS, LAYOUTS, plan_json
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 
 def gpu_config(architecture, shards):

@@ -17,7 +17,7 @@ from tests.contract.models.families import FAMILIES
 from tests.contract.patches.invariant_ranks import TAKEN_OVER_AT
 from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
-pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
 
 REFUSED = {
     "granitemoehybrid": "recurrent layers",

@@ -11,7 +11,7 @@ from elastic_daemon.patches import registry
 from tests.contract.patches.patched_rank import shadowed_methods
 from tests.support import fork_server
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 def test_every_shadowed_method_is_a_registered_patch(tmp_path):

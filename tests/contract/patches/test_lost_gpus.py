@@ -11,7 +11,7 @@ from elastic_daemon.vllm_compat.devices import GpuInfo
 from tests.contract.watchdog.nvml_child import NvmlChild, NvmlError
 from watchdog.simulator import create, driver_environment
 
-pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("driver_library")]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.usefixtures("driver_library")]
 
 RANK = """
 import ctypes, structlog, subprocess

@@ -28,7 +28,7 @@ from tests.contract.rank.engine.moving_blocks import World
 from tests.contract.rank.engine.pool_world import make_pool_worker
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, sliding
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.newer_vllm]
 
 BLOCK, BLOCKS, MIN_TOKENS = 16, 17, 48
 PROMPT = [index % 11 for index in range(100)]

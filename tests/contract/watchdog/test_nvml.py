@@ -29,7 +29,7 @@ from watchdog.simulator import Simulator, create
 from watchdog.simulator.state_file import Feature
 from watchdog.status import render_status
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 GPUS = 8
 

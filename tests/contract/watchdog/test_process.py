@@ -25,7 +25,7 @@ from watchdog.simulator.simulator import state_path
 from watchdog.simulator.state_file import HEADER, LAYOUT_VERSION, MAGIC
 from watchdog.status import STATUS_WRITE_INTERVAL_S, read_status
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 TIMEOUT_S = 30.0
 

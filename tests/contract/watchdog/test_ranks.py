@@ -19,7 +19,7 @@ from watchdog.heartbeat.writer import HeartbeatWriter, page_path
 from watchdog.simulator import create
 from watchdog.status import read_status, render_status, status_path
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 RANKS = 4
 

@@ -23,7 +23,7 @@ from tests.support.tools import have, require
 from watchdog.simulator import create
 from watchdog.status import STATUS_FILE_NAME as STATUS_NAME
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 URL = "http://127.0.0.1:8000"
 SMALL_DRILL = "--streams 2 --tokens 40"

@@ -6,7 +6,7 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.e2e.cluster import Cluster, assert_correct_output
 from tests.support.plans import plan_json, serve_arguments
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 
 def test_planned_command_survives_its_losses(tmp_path):

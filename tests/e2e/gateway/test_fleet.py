@@ -15,7 +15,7 @@ from tests.support.checkpoints import damage_tensor
 from tests.support.gateway import Gateway
 from tests.support.lora_adapters import write_adapter
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 STORE = {"VLLM_ENABLE_RESPONSES_API_STORE": "1"}
 ONE_RANK = "--data-parallel-size", "1"

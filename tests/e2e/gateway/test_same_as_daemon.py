@@ -18,7 +18,7 @@ from tests.e2e.gateway.sdk_load import KINDS, assert_same_responses, send_all
 from tests.support.gateway import Gateway
 from tests.support.nginx import nginx
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 KEY, PAGE, MAX_BODY = "key-of-the-clients", "https://page.example", "2000000"
 AUTH = f"Authorization: Bearer {KEY}"

@@ -75,7 +75,6 @@ def test_rank_returns_on_a_replaced_gpu_and_on_one_released_from_quarantine(tmp_
         cluster.verify_experts()
 
 
-@pytest.mark.slow
 def test_spare_gpu_used_by_another_process_is_not_taken(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "run", *OPTIONS, "--spare-gpus", "1", WATCHDOG) as cluster,
@@ -101,7 +100,6 @@ def spare_gpu(cluster: Cluster, spare: str) -> dict[str, Any]:
     return next(gpu for gpu in gpus if gpu["uuid"] == spare)
 
 
-@pytest.mark.slow
 def test_gpu_whose_probe_times_out_stays_barred_after_a_restart(tmp_path: Path) -> None:
     options = (*OPTIONS, WATCHDOG, "--state-dir", str(tmp_path / "state"))
     stored = tmp_path / "state" / "barred-gpus.json"

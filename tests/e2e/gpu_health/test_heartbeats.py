@@ -23,7 +23,7 @@ from watchdog.heartbeat.layout import PageSnapshot, Phase, ProcessState
 from watchdog.heartbeat.reader import HeartbeatReader
 from watchdog.heartbeat.writer import page_path
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 DETECTION_TIMEOUT_S = 3.0 + SLACK_S
 LEARN_S = 1.0

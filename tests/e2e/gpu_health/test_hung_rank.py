@@ -80,7 +80,6 @@ def test_hung_ranks_are_excluded_in_decode_and_when_idle(cluster: Cluster) -> No
     assert_correct_output(cluster)
 
 
-@pytest.mark.slow
 def test_request_to_an_idle_group_reveals_a_hung_rank(tmp_path: Path) -> None:
     """The test sends one request per rank, so that the hung rank gets one."""
     with Cluster(tmp_path / "run", env={"ELASTIC_FAULT_HANG": '{"rank": null}'}) as cluster:

@@ -221,6 +221,7 @@ def test_flapping_gpu_is_excluded_once_and_a_noisy_one_stays(watched: Watched) -
     cluster.verify_experts()
 
 
+@pytest.mark.newer_vllm
 def test_wedged_driver_excludes_the_rank_once_it_is_idle(watched: Watched) -> None:
     """A rank on a simulated GPU keeps stepping, which proves it healthy until the load stops."""
     cluster, victim = watched.cluster, watched.victim()

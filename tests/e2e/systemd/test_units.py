@@ -12,7 +12,7 @@ from tests.e2e.service_manager import wait_until
 from tests.e2e.systemd_container import DAEMON, SystemdContainer, require_systemd
 from tests.support.messages import numbers_in
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture(scope="module")

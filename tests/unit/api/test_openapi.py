@@ -75,7 +75,7 @@ def test_fuzzer_fails_on_dropped_connections_but_not_on_timeouts() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("guarded", [False, True])
-@pytest.mark.slow
+@pytest.mark.long
 def test_fuzzing_finds_no_500(guarded: bool) -> None:
     plane = FakeControlPlane()
     app: Any = make_control_app(plane)

@@ -297,6 +297,7 @@ def test_unusable_key_is_refused_with_a_fix(tmp_path: Path) -> None:
         load_client_context(invalid)
 
 
+@pytest.mark.long
 def test_documented_command_creates_a_key(tmp_path: Path) -> None:
     tools.require("openssl")
     documented = (ROOT / "docs" / "hosts.md").read_text().replace("\\\n  ", "")

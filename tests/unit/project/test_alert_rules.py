@@ -8,6 +8,8 @@ import yaml
 from tests.support.documents import ROOT
 from tests.support.tools import require
 
+pytestmark = pytest.mark.long
+
 RULES = ROOT / "deploy" / "prometheus" / "alerts.yml"
 NAMES = [rule["alert"] for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
 

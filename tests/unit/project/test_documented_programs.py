@@ -95,7 +95,7 @@ def test_every_command_has_help(parser: object, capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.parametrize("name", BENCH_SMOKE_ARGS)
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_bench_runs(name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys, "argv", [name, *BENCH_SMOKE_ARGS[name]])
     try:

@@ -27,6 +27,8 @@ from tests.unit.project.helm_chart import AUTOSCALED, CHART, MULTI, SINGLE, cont
 from tests.unit.project.kubernetes_schemas import validate
 from tests.unit.settings.test_joined_flags import JOINED, VALID
 
+pytestmark = pytest.mark.long
+
 ALERTS = ROOT / "deploy" / "prometheus" / "alerts.yml"
 
 CPU = "image.repository=elastic-daemon,device=cpu,gpus=4"

@@ -14,6 +14,8 @@ import pytest
 from elastic_daemon.cluster.compatibility import describe
 from tests.unit.project.helm_chart import AUTOSCALED, MULTI, SINGLE, container_of, of_kind, pods
 
+pytestmark = pytest.mark.long
+
 
 class Head(HTTPServer):
     """Responds with `routes[path]`, and with 503 to other paths."""

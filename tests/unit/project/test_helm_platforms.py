@@ -9,6 +9,8 @@ from tests.support.documents import ROOT
 from tests.unit.project.helm_chart import AUTOSCALED, CHART, MULTI, SINGLE, container_of, helm, of_kind, pods
 from tests.unit.project.kubernetes_schemas import SCHEMAS, validate
 
+pytestmark = pytest.mark.long
+
 PLATFORM = ROOT / "tests" / "unit" / "project" / "data" / "platform-values.yaml"
 DIGEST = "sha256:" + "ab" * 32
 LIST_KEYS = {"env": "name", "volumes": "name", "containers": "name", "volumeMounts": "mountPath"}

@@ -6,8 +6,7 @@ import sys
 
 import pytest
 
-from tests.support.documents import ROOT
-from tests.support.junit_summary import find_unused, main, read_listed
+from tests.support.junit_summary import main
 
 pytestmark = pytest.mark.long
 
@@ -47,19 +46,3 @@ def test_counts_and_strict_status(modules, counts, status, tmp_path, capsys):
 
 def test_suite_without_reports_fails(tmp_path):
     assert main(["--strict", str(tmp_path / "missing")]) == 1
-
-
-def test_listed_test_that_did_not_run_is_found():
-    ran = ["tests.e2e.api.test_gates.test_hold[1]", "tests.chaos.test_kill.test_once"]
-    used = ["tests/e2e/api", "tests/chaos/test_kill.py", "tests/e2e/api/test_gates.py::test_hold"]
-    unused = ["tests/e2e/ap", "tests/chaos/test_kill.py::test_on", "tests/e2e/api/test_gates.py::test_hold[2]"]
-    assert find_unused([*used, "tests/e2e/api/test_gates.py::test_hold[1]", *unused], ran) == unused
-
-
-@pytest.mark.parametrize("suite", ["newer", "slow"])
-def test_listed_tests_exist(suite):
-    listed = read_listed(suite)
-    assert listed
-    for line in listed:
-        path, _, name = line.partition("::")
-        assert f"def {name.partition('[')[0]}(" in (ROOT / path).read_text() if name else (ROOT / path).exists(), line

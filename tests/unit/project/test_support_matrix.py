@@ -8,7 +8,6 @@ import pytest
 from scripts.support_matrix_doc import CELL_STATES, MANUAL_RUN, SECTIONS, STATUSES, has_run, load_rows, render
 from tests.support.documented_commands import BENCH_COMMAND, import_bench
 from tests.support.documents import ROOT
-from tests.support.junit_summary import read_listed
 
 ROWS = load_rows()
 
@@ -59,10 +58,8 @@ def test_evidence_exists(row):
             assert import_bench(bench["module"]).main, item
 
 
-@pytest.mark.parametrize("row", load_rows()["features"], ids=lambda row: row.title)
-def test_each_feature_runs_end_to_end_with_the_vllm_of_gpus(row):
+@pytest.mark.parametrize("row", ROWS["faults"] + ROWS["features"], ids=lambda row: row.title)
+def test_each_fault_and_feature_runs_end_to_end_with_the_vllm_of_gpus(row):
     """CPU ranks have an older vLLM and another model runner, which would hide what only users see."""
     files = [ROOT / name for name in row.evidence if name.startswith(("tests/e2e/", "tests/chaos/"))]
-    listed = [ROOT / line.partition("::")[0] for line in read_listed("newer")]
-    in_ci = [file for file in files if any(map(file.is_relative_to, listed))]
-    assert not files or any("mark.newer_vllm" in file.read_text() for file in in_ci)
+    assert not files or any("mark.newer_vllm" in file.read_text() for file in files)

@@ -103,7 +103,7 @@ def later():
     assert len(list(moved(directory, "0.32.0+cpu", package))) == 3, "modules for 0.32 are checked with 0.32"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_installed_version_has_every_symbol(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([str(installed())]) == 0, capsys.readouterr().out
 

@@ -35,7 +35,7 @@ from tests.contract.rank.distributed.group_ranks import (
 from tests.support.strangers import is_closed
 from tests.support.timing import SLACK_S
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 FREED_WITHIN_S = 0.5 + SLACK_S  # for a survivor whose connections break; the collective's own timeout is ten minutes
 

@@ -8,7 +8,7 @@ import torch
 from elastic_daemon.rank.distributed.expert_transfer import TENSOR_ALIGNMENT, ExpertTransfer
 from tests.contract.rank.distributed.group_ranks import GroupRank, all_do, build, running
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 RANKS, ROUND_BYTES = 4, 4096
 PLANS = {

@@ -13,7 +13,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from tests.contract.rank.engine.cut_requests import FEATURES, GREEDY_FEATURES, NAMED, TOKENS
 from tests.support import fork_server
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 TIMEOUT_S = 280
 DERIVED, FRONT_END = "derived from other parameters", "handled by the front end, which keeps the request"

@@ -17,7 +17,7 @@ from elastic_daemon.vllm_compat.requests.resume_request import make_resume_param
 from tests.contract.rank.engine.scheduler_parts import sampled
 from tests.contract.rank.engine.small_scheduler import BLOCK, MODEL, make_scheduler
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.newer_vllm]
 
 SLOTS, BUDGET = 8, 128
 

@@ -8,7 +8,7 @@ from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticS
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 from tests.contract.rank.engine.pool_world import PoolWorld
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.newer_vllm]
 
 SCHEDULERS = pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
 PROMPT = [5 + index % 7 for index in range(100)]

@@ -10,7 +10,7 @@ from elastic_daemon.patches import exact_sums
 from elastic_daemon.rank.experts import exchange
 from tests.support import fork_server
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 FP8 = torch.float8_e4m3fn
 

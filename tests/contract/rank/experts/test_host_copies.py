@@ -27,7 +27,7 @@ from elastic_daemon.node.expert_copies.files import (
     unpack_weights,
 )
 
-pytestmark = pytest.mark.usefixtures("empty_disk")
+pytestmark = [pytest.mark.usefixtures("empty_disk"), pytest.mark.long]
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.uint8, torch.int64)
 

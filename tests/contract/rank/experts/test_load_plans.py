@@ -26,7 +26,7 @@ from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedErro
 from tests.contract.rank.experts.fake_layer import FakeLayer
 from tests.support import fork_server
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 LAYERS, EXPERTS, SLOTS = 2, 4, 2
 EXPERT_MAP = np.array([range(SLOTS)] * LAYERS)

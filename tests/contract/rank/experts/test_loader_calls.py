@@ -8,7 +8,7 @@ import torch
 from elastic_daemon.rank.experts.load_plans import _TensorView
 from tests.support import fork_server
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 REPLAYED_FRACTION = {
     "swaps two tensors": 1,

@@ -21,7 +21,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from tests.contract.rank.distributed.group_ranks import RankProcess, Ranks, all_do, build, checked, running
 from tests.contract.rank.experts.respread_ranks import EPOCH, ServingRank, weights_of
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 EXPERTS, LAYERS, SLOTS = 6, 3, 4
 INITIAL = initial(EXPERTS, LAYERS, (0, 2, 5), SLOTS)

@@ -43,7 +43,7 @@ from watchdog.heartbeat.layout import Collective, Granularity, PageSnapshot, Pha
 from watchdog.heartbeat.reader import HeartbeatReader
 from watchdog.heartbeat.writer import HeartbeatWriter
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 
 def test_vllm_creates_the_input_queue_before_the_dp_hook_and_uses_it_after() -> None:

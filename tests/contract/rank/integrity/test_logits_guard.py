@@ -17,7 +17,7 @@ from tests.contract.rank.integrity.guarded_rank import OVERFLOWS, TOKENS
 from tests.support import fork_server
 from tests.support.lora_adapters import write_adapter
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 FAILED = [[], NON_FINITE_LOGITS, False]
 

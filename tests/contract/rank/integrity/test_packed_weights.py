@@ -17,7 +17,11 @@ from elastic_daemon.vllm_compat.onednn import find_packed_matrix, iter_cpu_linea
 
 HAS_ONEDNN = getattr(ops, "_supports_onednn", False)
 
-pytestmark = [pytest.mark.contract, pytest.mark.skipif(not HAS_ONEDNN, reason="needs vLLM's CPU build")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.contract,
+    pytest.mark.skipif(not HAS_ONEDNN, reason="needs vLLM's CPU build"),
+]
 
 # Without it, vLLM keeps such weights as ordinary parameters and creates no handler.
 needs_bfloat16 = pytest.mark.skipif(

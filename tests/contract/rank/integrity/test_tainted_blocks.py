@@ -10,7 +10,7 @@ from tests.contract.rank.engine.pool_world import PoolWorld
 from tests.contract.rank.integrity.guarded_worlds import PROMPT, SCHEDULERS, Guarded, Offloading, Pooled
 from tests.contract.vllm_compat.nixl_worlds import ConsumerWorld, ProducerWorld
 
-pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 class Consumer(Guarded, ConsumerWorld):

@@ -14,7 +14,7 @@ from tests.contract.models.families import FAMILIES
 from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, run_for_results
 
-pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
 
 CUSTOM_SHARDED = {
     "granitemoehybrid:2": {"mamba.in_proj"},

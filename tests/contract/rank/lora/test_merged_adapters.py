@@ -14,7 +14,7 @@ from elastic_daemon.rank.lora.manager import DenseLoRAModelManager, ElasticWorke
 from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
-pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
 
 COMPARED = {
     "llama4:1": "permuted rows",

@@ -24,7 +24,7 @@ from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, RANKS, dtype, run_for_results
 from tests.support import fork_server
 
-pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
 
 SERVED = [name for name, family in FAMILIES.items() if not family.refused]
 SHARDS = 2

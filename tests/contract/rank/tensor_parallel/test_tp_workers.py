@@ -41,7 +41,7 @@ from tests.contract.watchdog.fake_daemon import until
 from watchdog.heartbeat.layout import Phase, ProcessState
 from watchdog.heartbeat.process_state import process_start_time, read_rank_state
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 TIMEOUT_S = 120  # the first process imports vLLM
 

@@ -8,7 +8,11 @@ import torch
 
 from elastic_daemon.vllm_compat.by_version import VLLM
 
-pytestmark = [pytest.mark.contract, pytest.mark.skipif(not VLLM.has_runner_v1, reason="of model runner V1")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.contract,
+    pytest.mark.skipif(not VLLM.has_runner_v1, reason="of model runner V1"),
+]
 
 VOCAB_SIZE, FILLER, TOKENS = 10, 9, 24
 

@@ -16,6 +16,8 @@ from elastic_daemon.rank.warmup_sizes import (
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.support import fork_server
 
+pytestmark = pytest.mark.long
+
 TIMEOUT_S = 180
 TOP_K = 2  # of the bundled model
 

@@ -14,7 +14,7 @@ from elastic_daemon.node.kv_pool.pool import Pool
 from elastic_daemon.node.kv_pool.segment import ENTRY, INDEX_OFFSET
 from tests.support.kv_blocks import LAYOUT, loadable, make_keys, make_writer, read, store, write
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+pytestmark = [pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"), pytest.mark.long]
 
 OLD, NEW = make_keys("old", 2), make_keys("new", 2)
 

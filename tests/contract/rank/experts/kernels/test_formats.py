@@ -18,7 +18,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.config.accept_or_refuse import _untested_quantization
 from tests.support import fork_server
 
-pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
 
 DEFAULT_FORMATS = ("fp8-static", "fp8-dynamic", "compressed-fp8", "compressed-int4", "modelopt-nvfp4", "gpt-oss")
 SELECTED_FORMATS = tuple(FORMATS) if os.environ.get("ALL_FORMATS") else DEFAULT_FORMATS

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support import fork_server
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.long]
 
 
 def run_moved_rank(scratch, group_size, kernel):
