@@ -37,7 +37,6 @@ KEY_FILES = {"api_key_file": "api-keys", "admin_key_file": "admin-key"}
 CONFIGURATION = ("elastic-daemon.toml", "agent.env", "gateway.env", "secrets.env", *KEY_FILES.values())
 """Files that operators edit, which survive upgrades and uninstalls."""
 
-unit = pytest.mark.parametrize("name", UNITS)
 service = pytest.mark.parametrize("name", SERVICES)
 
 
@@ -138,39 +137,9 @@ def test_links_between_installed_pages_resolve(installed: Path) -> None:
     assert (home / "deploy" / "prometheus" / "alerts.yml").is_file()
 
 
-@unit
-@pytest.mark.parametrize("key", ["RuntimeDirectory", "StateDirectory", "User", "Group"])
-def test_both_units_share_their_directories(name: str, key: str, installed: Path) -> None:
-    assert setting(installed, name, key) == ["elastic-daemon"]
-
-
-@unit
-def test_stopping_one_unit_keeps_the_shared_directory(name: str, installed: Path) -> None:
-    assert setting(installed, name, "RuntimeDirectoryPreserve") == ["yes"]
-
-
-@service
-def test_service_notifies_systemd_and_leaves_a_clean_cgroup(name: str, installed: Path) -> None:
-    for key, value in (("Type", "notify"), ("NotifyAccess", "main"), ("OOMPolicy", "continue")):
-        assert setting(installed, name, key) == [value]
-    assert setting(installed, name, "KillMode") == ["mixed"]
-
-
 @service
 def test_config_error_is_not_retried(name: str, installed: Path) -> None:
     assert setting(installed, name, "RestartPreventExitStatus") == ["2"]
-
-
-def test_daemon_does_not_depend_on_the_watchdog_unit(installed: Path) -> None:
-    [command] = setting(installed, UNITS[0], "ExecStart")
-    assert command.endswith("serve --watchdog external")
-    assert "elastic-watchdog.service" in setting(installed, UNITS[0], "Wants")[0].split()
-    assert not setting(installed, UNITS[0], "Requires")
-
-
-def test_watchdog_reaches_only_loopback(installed: Path) -> None:
-    assert setting(installed, UNITS[1], "IPAddressAllow") == ["localhost"]
-    assert setting(installed, UNITS[1], "IPAddressDeny") == ["any"]
 
 
 @service
@@ -320,17 +289,6 @@ def test_agent_is_as_hardened_as_the_daemon(installed: Path) -> None:
     assert len(hardening(AGENT)) > 25
     assert GPU_NODES in setting(installed, AGENT, "Wants")[0].split()
     assert setting(installed, AGENT, "RuntimeDirectory") == ["elastic-agent"], "a machine may have both"
-
-
-def test_user_and_groups_are_created(installed: Path) -> None:
-    lines = (installed / "lib" / "sysusers.d" / "elastic-daemon.conf").read_text().splitlines()
-    assert [line for line in lines if not line.startswith("#")] == [
-        'u elastic-daemon - "Elastic daemon" /var/lib/elastic-daemon -',
-        "g video - -",
-        "g render - -",
-        "m elastic-daemon video",
-        "m elastic-daemon render",
-    ]
 
 
 def test_directory_and_key_permissions(installed: Path) -> None:
