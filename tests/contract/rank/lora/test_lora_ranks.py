@@ -38,7 +38,6 @@ def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("case", COMPARED)
-@pytest.mark.slow
 def test_tensor_parallel_output_matches_single_process(reports: dict[str, Any], case: str) -> None:
     report = reports[case]
     assert "error" not in report, report["error"]
