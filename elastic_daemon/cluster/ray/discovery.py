@@ -27,8 +27,6 @@ class RayNode(NamedTuple):
 
 def find_ray_node(device: Device, units_per_rank: int, max_ranks: int) -> RayNode | None:
     """Return None if there is no cluster. Raise StartError if there is one that this node cannot join."""
-    if find_spec("ray") is None:
-        return None
     command = (sys.executable, "-P", "-m", __name__, RESOURCES[device])
     try:
         child = subprocess.run(command, capture_output=True, text=True, timeout=DISCOVERY_TIMEOUT_S, check=True)
@@ -54,10 +52,11 @@ def find_cluster_address() -> str:
 
 
 def _describe_node(resource: str) -> dict[str, object] | None:
+    configured = os.environ.get("RAY_ADDRESS")
+    if find_spec("ray") is None or configured == "local":  # which asks Ray for a new instance on this node
+        return None
     import ray
 
-    if (configured := os.environ.get("RAY_ADDRESS")) == "local":  # asks Ray for a new instance on this node
-        return None
     try:
         address = find_cluster_address()
     except ConnectionError:

@@ -236,8 +236,10 @@ def test_wedged_driver_excludes_the_rank_once_it_is_idle(watched: Watched) -> No
 def test_last_ranks_that_hold_all_experts_are_never_excluded(watched: Watched) -> None:
     """The daemon enforces this itself, because the watchdog's limit may be lower or its bindings stale."""
     cluster = watched.cluster
-    kept = [rank for rank in range(RANKS) if watched.state(rank) in ("active", "suspect")]
-    assert len(kept) == 2
+    while len(kept := [rank for rank in range(RANKS) if watched.state(rank) in ("active", "suspect")]) > 2:
+        watched.wait_until_watching()
+        watched.simulate_gpus("lose", "--gpu", str(kept[-1]))
+        watched.wait_until_lost(kept[-1])
     watched.simulate_gpus("lose", "--gpu", str(kept[1]))
     gpu = cluster.health()["ranks"][kept[1]]["gpu"]
     held = cluster.wait_for(lambda: [v for v in cluster.events("verdict") if v.get("gpu") == gpu and v.get("held")])
