@@ -46,16 +46,16 @@ for argument in "$@"; do
   esac
 done
 
-# `daemon_markers` selects in the stages that start whole daemons. CI runs each of their tests once: with the newer vLLM
-# if it has that marker. tests/conftest.py rejects a marker in a stage that its suite does not run.
+# `daemon_markers` selects in the stages that start whole daemons. Beyond `fast`, CI runs each test once: with the newer
+# vLLM if it has that marker. tests/conftest.py rejects a marker in a stage that its suite does not run.
 suite_stages="unit contract e2e chaos gpu" daemon_markers=""
 case "$suite" in
   fast)
     markers="not long and not slow" daemon_markers=smoke suite_stages="unit contract e2e"
     export SIM_SCHEDULES=${SIM_SCHEDULES:-100}
     ;;
-  long) markers="(long or gpu) and not slow" daemon_markers="not (slow or smoke or serial or newer_vllm)" ;;
-  slow) markers=slow daemon_markers="(slow or newer_vllm) and not (smoke or multimodal or serial)" ;;
+  long) markers="(long or gpu) and not (slow or newer_vllm)" daemon_markers="not (slow or smoke or serial or newer_vllm)" ;;
+  slow) markers="slow or (long and newer_vllm)" daemon_markers="(slow or newer_vllm) and not (smoke or multimodal or serial)" ;;
   multimodal)
     markers=multimodal suite_stages=chaos
     bash scripts/torchvision_for_tests.sh

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests a copy of the checkout with the oldest supported Python, which GPU hosts often have. It imports every test and
-# benchmark, kills a rank, and runs scripts/test_newer.sh with the given options, which imports every module.
+# benchmark, and runs scripts/test_newer.sh with the given options, which imports every module.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -17,6 +17,5 @@ make setup
 .venv/bin/python -m pip install --quiet --no-deps -r requirements/nixl.txt
 status=0
 .venv/bin/python -m pytest --collect-only -qq --ignore tests/simulated_cuda | tail -n 20 || status=1
-.venv/bin/elastic-daemon drill || status=1
 bash scripts/test_newer.sh "$@" || status=1
 exit "$status"

@@ -33,6 +33,8 @@ SHORT_FLAGS = {"-dp": "--data-parallel-size"}
 IMPLIED_FLAGS = frozenset({"enable_elastic_ep", "enable_ep_weight_filter", "enable_fault_tolerance"})
 """Flags that ask for what the daemon always does. vLLM's own implementation of each stays off."""
 
+ALL2ALL_BACKEND = "allgather_reducescatter"
+
 REASON_DAEMON_FLAG = "this is a daemon setting: pass it to `serve` unabbreviated, or set it outside vLLM's flags"
 
 

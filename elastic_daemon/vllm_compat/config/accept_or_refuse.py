@@ -58,6 +58,7 @@ from elastic_daemon.settings.model_location import check_model_location
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.tested_models import TESTED_QUANT_FORMATS
 from elastic_daemon.settings.vllm_flags import (
+    ALL2ALL_BACKEND,
     IMPLIED_FLAGS,
     REASON_DAEMON_FLAG,
     SETTING_FLAGS,
@@ -232,6 +233,8 @@ def _validate_flags(args: Namespace, ranks: int, device: str) -> None:
         raise ConfigError(f"{', '.join(misplaced)}: {REASON_DAEMON_FLAG}")
     if args.data_parallel_size_local == ranks:
         args.data_parallel_size_local = None  # All ranks are local, which is the default.
+    if args.all2all_backend == ALL2ALL_BACKEND:
+        args.all2all_backend = default_values["all2all_backend"]  # It asks for what ranks always use.
     args.skip_tokenizer_init = args.skip_tokenizer_init or args.tokens_only
     args.disable_uvicorn_access_log |= args.uvicorn_log_level in ("warning", "error", "critical")
     ignored = find_ignored_flags(vars(args), default_values)

@@ -28,7 +28,7 @@ from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.settings.early_flags import expand_config_flag
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.settings.vllm_flags import REASON_DAEMON_FLAG
+from elastic_daemon.settings.vllm_flags import ALL2ALL_BACKEND, REASON_DAEMON_FLAG
 from elastic_daemon.telemetry.trace_settings import resolve_traces_endpoint
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.checkpoint.download import use_cache_if_hub_down
@@ -213,7 +213,7 @@ def apply_elastic_config(config: VllmConfig, ranks: int, max_ranks: int, redunda
     VLLM.on_expert_parallel_enabled(parallel)
     parallel.eplb_config.num_redundant_experts = redundant
     parallel.eplb_config.communicator = "torch_nccl"  # Never created: the daemon's communicator replaces it.
-    parallel.all2all_backend = "allgather_reducescatter"
+    parallel.all2all_backend = ALL2ALL_BACKEND
     parallel.disable_nccl_for_dp_synchronization = True
     parallel.worker_cls = WORKER_CLASSES[device]
     parallel.distributed_executor_backend = LocalExecutor

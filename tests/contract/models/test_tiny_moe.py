@@ -94,6 +94,7 @@ def test_solve_refuses_other_text() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.slow
 def test_held_out_accuracy() -> None:
     torch.set_num_threads(1)
     tasks = ("sort", "add", "reverse", "count")

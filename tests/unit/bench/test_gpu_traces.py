@@ -39,6 +39,7 @@ def test_trace_without_kernels_is_an_error() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.slow
 def test_process_writes_a_trace_on_sigusr2(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", os.environ.get("PYTHONPATH", ""))
     monkeypatch.delenv(gpu_trace.TRACES_ENV, raising=False)

@@ -183,6 +183,7 @@ async def measure_fake_server(seconds: float, response: bytes, get_recovery_caus
         return await benchmark.measure_load(LoadLevel(64, 2), server, 4, seconds, 100)
 
 
+@pytest.mark.slow
 def test_client_processes_start_and_stop() -> None:
     result = asyncio.run(measure_fake_server(0.2, RESPONSE))
     assert result.tokens_per_s > 0 and result.completions > 0

@@ -271,6 +271,7 @@ def test_balance_is_close_to_vllms_with_fewer_moves_and_more_safety() -> None:
     assert np.mean(gained) >= -0.05
 
 
+@pytest.mark.slow
 def test_vllms_policy_loses_safety_that_the_daemons_keeps() -> None:
     first = initial(256, 58, range(72), 8).physical_to_logical()
     assert [
