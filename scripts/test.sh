@@ -11,7 +11,7 @@
 #   serial         tests that need every core, one at a time
 #   newer          tests marked `newer_vllm`, and the stage simulated_cuda; scripts/test_newer.sh sets up the environment
 #
-#   --ci           omit the `slow` cases of `serial`, and of the contract tests of `newer`
+#   --ci           omit the `slow` cases of `serial` and `newer`
 #   --keep-going   run the remaining stages after a failure
 #
 #   STAGES="unit contract"      run only these stages
@@ -48,13 +48,14 @@ done
 
 # `daemon_markers` selects in the stages that start whole daemons. Beyond `fast`, CI runs each test once: with the newer
 # vLLM if it has that marker. tests/conftest.py rejects a marker in a stage that its suite does not run.
+newer_in_ci="newer_vllm and not newer_vllm(slow=True)"
 suite_stages="unit contract e2e chaos gpu" daemon_markers=""
 case "$suite" in
   fast)
     markers="not long and not slow" daemon_markers=smoke suite_stages="unit contract e2e"
     export SIM_SCHEDULES=${SIM_SCHEDULES:-100}
     ;;
-  long) markers="(long or gpu) and not (slow or newer_vllm)" daemon_markers="not (slow or smoke or serial or newer_vllm)" ;;
+  long) markers="(long or gpu) and not (slow or newer_vllm)" daemon_markers="not (slow or smoke or serial or ($newer_in_ci))" ;;
   slow) markers="slow or (long and newer_vllm)" daemon_markers="(slow or newer_vllm) and not (smoke or multimodal or serial)" ;;
   multimodal)
     markers=multimodal suite_stages=chaos
@@ -65,7 +66,10 @@ case "$suite" in
     markers="serial$not_slow" suite_stages=chaos
     PARALLELISM[chaos]=""
     ;;
-  newer) markers="newer_vllm$not_slow" daemon_markers=newer_vllm suite_stages="contract e2e chaos simulated_cuda" ;;
+  newer)
+    markers="newer_vllm$not_slow" daemon_markers=newer_vllm suite_stages="contract e2e chaos simulated_cuda"
+    if [[ -n "$not_slow" ]]; then daemon_markers=$newer_in_ci; fi
+    ;;
   *)
     printf '[test] unknown suite or option: %s\n' "$suite" >&2
     exit 2

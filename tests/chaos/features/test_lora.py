@@ -110,7 +110,7 @@ def cluster(adapters: dict[str, Path], models, tmp_path_factory: pytest.TempPath
         yield running
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_lora_streams_survive_a_kill(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
     listed = httpx.get(f"{cluster.url}/v1/models").json()["data"]
     assert [(one["id"], one["parent"]) for one in listed] == [

@@ -27,7 +27,7 @@ def assert_survives_a_kill(cluster: Cluster, ranks: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_self_drafting_keeps_full_acceptance_after_a_kill(tmp_path: Path) -> None:
     """The model drafts for itself, so a rejected draft token means that an expert was restored incorrectly."""
     drafting = {"method": "draft_model", "model": str(BUNDLED_MODEL), "num_speculative_tokens": 3}

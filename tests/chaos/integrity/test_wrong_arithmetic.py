@@ -11,7 +11,7 @@ from tests.e2e.cluster import START_TIMEOUT_S, assert_correct_output, under_load
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_rank_that_begins_to_compute_wrongly_is_removed_from_three_and_from_two(socket_dir: Path) -> None:
     with corruptible_cluster(socket_dir, "--data-parallel-size", "3", "--survive-losses", "2") as cluster:
         gpu = cluster.health()["ranks"][1]["gpu"]

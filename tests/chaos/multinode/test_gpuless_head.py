@@ -17,7 +17,7 @@ from tests.contract.rank.installed import needs
 from tests.e2e.cluster import Cluster, assert_correct_output
 from tests.support.certificates import make_hosts_key
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.newer_vllm, needs(V0_36)]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.newer_vllm(slow=True), needs(V0_36)]
 
 
 def test_head_without_a_driver_serves_through_a_kill(socket_dir):

@@ -40,7 +40,7 @@ def is_protected(cluster: Cluster) -> bool:
     return health["status"] == "ok" and health["expert_safety"] == 1 and "waiting" not in health["doing"]
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_a_lost_rank_is_repaired_from_host_memory_and_a_lost_node_from_the_checkpoint(socket_dir: Path) -> None:
     key = make_hosts_key(socket_dir / "hosts.pem")
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.cluster import Cluster, assert_correct_output
 from tests.support.messages import numbers_in
 
-pytestmark = [pytest.mark.chaos, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.chaos, pytest.mark.newer_vllm(slow=True)]
 
 EXPERTS = 16
 CHAT = [{"role": "user", "content": "count"}]

@@ -24,7 +24,7 @@ DRAFTS = '{"method": "ngram", "num_speculative_tokens": 3, "prompt_lookup_max": 
             None,
             ("--kv-offloading-size", "0.05", "--speculative-config", DRAFTS),
             id="offloaded",
-            marks=pytest.mark.newer_vllm,
+            marks=pytest.mark.newer_vllm(slow=True),
         ),
     ],
 )

@@ -87,7 +87,7 @@ def test_rank_dies_during_the_fill(model, victim):
         wait_until_filled(cluster, 2)
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_supervisor_dies_before_the_fill_is_complete(model):
     with serve(model, *TWO_OF_THREE) as cluster, under_load(cluster):
         supervisor = cluster.supervisor_pid

@@ -17,7 +17,7 @@ from tests.contract.models.families import FAMILIES
 from tests.contract.patches.invariant_ranks import TAKEN_OVER_AT
 from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
-pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.contract, pytest.mark.timeout(900)]
 
 REFUSED = {
     "granitemoehybrid": "recurrent layers",
@@ -38,7 +38,6 @@ def answers(tmp_path_factory):
 
 
 @pytest.mark.parametrize("asked", COMPARED)
-@pytest.mark.slow
 def test_survivor_continues_with_identical_logprobs(answers, asked):
     survivor = answers[asked]["processes"][0]
     assert "error" not in survivor, survivor

@@ -91,7 +91,7 @@ def test_batch_larger_than_the_shared_queue_is_refused(cluster: Cluster) -> None
         assert {64, 65} <= set(numbers_in(response.json()["error"]["message"]))
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_vllm_request_limit_applies_across_servers(cluster):
     body = {"model": "tiny-moe", "prompt": "a", "max_tokens": 1}
     with contextlib.ExitStack() as clients:

@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.cluster import Cluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.e2e, pytest.mark.newer_vllm(slow=True)]
 
 CHAT_PATHS = ("/v1/chat/completions", "/v1/messages")
 GENERATING_PATHS = ("/v1/completions", *CHAT_PATHS, "/v1/chat/completions/batch", "/v1/responses")

@@ -60,7 +60,7 @@ def kill_and_wait_for_restart(cluster, rank):
     cluster.wait_for(lambda: cluster.active() == [0, 1] and cluster.pid(rank) != old, 60)
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_model_is_downloaded_once_and_recovery_needs_no_hub(tmp_path, mirror):
     mirror.pause_s = 0.25
     umask = os.umask(0o002)  # as for a cache that a team shares

@@ -22,7 +22,7 @@ from tests.support.released import COMMIT
 from tests.unit.project.helm_chart import CHART, MULTI, SINGLE, container_of, helm, of_kind, pods
 from tests.unit.project.kubernetes_schemas import SCHEMAS, validate
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 
 ONE_POD = {"image": {"repository": "image"}, "model": "org/model", "gpus": 8}
 NODES = ONE_POD | {"gpusPerNode": 2}
@@ -198,7 +198,6 @@ def test_clashes_are_refused_by_name(tmp_path, values, named):
     assert result.returncode and named in result.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), list(itertools.product(("replicas", "everything"), repeat=2)))
 def test_a_name_that_extends_another_is_refused_only_if_objects_clash(tmp_path, first, second):
     def objects(alias, mode):
@@ -279,7 +278,6 @@ def test_documented_parent_chart_renders(tmp_path):
     assert {("Service", "llm-chat"), ("Service", "llm-code")} <= set(map(identify, resources))
 
 
-@pytest.mark.slow
 async def test_one_alias_loses_its_leader_and_the_other_is_undisturbed(tmp_path, monkeypatch):
     """The real election with the rendered labels and flags, on a fake API server. No daemon runs."""
     rendered = by_alias(template(make_parent(tmp_path / "parent", dict.fromkeys(("chat", "code"), NODES))))

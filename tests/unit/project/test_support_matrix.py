@@ -62,4 +62,4 @@ def test_evidence_exists(row):
 def test_each_fault_and_feature_runs_end_to_end_with_the_vllm_of_gpus(row):
     """CPU ranks have an older vLLM and another model runner, which would hide what only users see."""
     files = [ROOT / name for name in row.evidence if name.startswith(("tests/e2e/", "tests/chaos/"))]
-    assert not files or any("mark.newer_vllm" in file.read_text() for file in files)
+    assert not files or any(re.search(r"mark\.newer_vllm(?!\()", file.read_text()) for file in files)

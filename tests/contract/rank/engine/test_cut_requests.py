@@ -13,7 +13,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from tests.contract.rank.engine.cut_requests import FEATURES, GREEDY_FEATURES, NAMED, TOKENS
 from tests.support import fork_server
 
-pytestmark = [pytest.mark.contract, pytest.mark.long]
+pytestmark = [pytest.mark.contract, pytest.mark.slow]
 
 TIMEOUT_S = 280
 DERIVED, FRONT_END = "derived from other parameters", "handled by the front end, which keeps the request"
@@ -61,7 +61,6 @@ def test_every_sampling_parameter_is_tested_or_exempt() -> None:
     assert tried - {"prompt"} | UNTRIED.keys() == set(SamplingParams.__struct_fields__)
 
 
-@pytest.mark.slow
 def test_features_change_the_output(results: dict[str, Any]) -> None:
     texts = {feature: "".join(chunk[0] for chunk in chunks["0"]) for feature, chunks in results["undisturbed"].items()}
     scored = ("logprob_token_ids", "logprobs_flat", "logprobs_of_many")

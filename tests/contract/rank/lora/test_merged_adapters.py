@@ -14,7 +14,7 @@ from elastic_daemon.rank.lora.manager import DenseLoRAModelManager, ElasticWorke
 from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
-pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.contract, pytest.mark.timeout(900)]
 
 COMPARED = {
     "llama4:1": "permuted rows",
@@ -38,7 +38,6 @@ def reports(tmp_path_factory):
 
 
 @pytest.mark.parametrize("case", COMPARED, ids=COMPARED.values())
-@pytest.mark.slow
 def test_adapter_matches_merged_checkpoint(reports, case):
     report = reports[case]
     assert isinstance(report["adapted"], list) and isinstance(report["merged"], list), report
