@@ -34,7 +34,7 @@ declare -A PARALLELISM=(
   [e2e]="-n 2 --dist loadfile"
   [chaos]="-n 2 --dist loadfile"
   [gpu]=""
-  [simulated_cuda]=""
+  [simulated_cuda]="-n 2 --dist loadfile"
 )
 
 suite=fast not_slow="" keep_going=""
