@@ -34,7 +34,7 @@ drill-gateway: setup ## kill a front end and a whole daemon behind a gateway, un
 serve: setup ## run the daemon (ARGS="...")
 	@exec .venv/bin/elastic-daemon serve $(ARGS)
 
-quick: ## lint and run the fast unit tests (2 minutes)
+quick: ## lint and run the fast unit tests (3 minutes)
 	@$(MAKE) --no-print-directory test STAGES=unit
 
 test: setup ## lint, run the fast tests, and take a daemon through every fault (5 minutes on 2 cores)
