@@ -227,7 +227,7 @@ async def measure_group(report: GroupSizeReport, ranks: int, args: argparse.Name
         contextlib.AsyncExitStack() as stack,
         asyncio.TaskGroup() as tasks,
     ):
-        cluster = Cluster(head.runtime_dir, head.model, head.digest, tasks)
+        cluster = Cluster(head.runtime_dir, head.model, tasks)
         stack.callback(cluster.engines.close)
         group = Group(head, cluster, client, ranks, args)
         try:

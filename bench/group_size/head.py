@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bench.lib.ports import find_free_ports
 from bench.lib.servers import tail_log
-from elastic_daemon.checkpoint.file_identity import digest_identities, identify_files
+from elastic_daemon.checkpoint.identity import METADATA_FILES, ModelIdentity, digest_identities, identify_files
 from elastic_daemon.cli.drill.process import DaemonProcess
 from elastic_daemon.cluster.certificates import ensure_hosts_key
 from elastic_daemon.controller.placement import slots_per_rank
@@ -28,14 +28,13 @@ POLL_INTERVAL_S, EXIT_TIMEOUT_S = 0.1, 10.0
 
 @dataclass(frozen=True)
 class Head:
-    """`model` and `digest` are what a worker node must report to join."""
+    """`model` is what a worker node must report to join."""
 
     pid: int
     url: str
     runtime_dir: Path
     log: Path
     model: ModelInfo
-    digest: str
 
 
 @contextlib.asynccontextmanager
@@ -60,9 +59,10 @@ async def start_head(ranks: int, losses: int, flags: Sequence[str]) -> AsyncIter
                 if process.poll() is not None:
                     raise StartError("the head exited")
                 await asyncio.sleep(POLL_INTERVAL_S)
-            info = ModelInfo(MODEL_NAME, EXPERTS, slots_per_rank(EXPERTS, ranks, losses), valid_tp_sizes=(1,))
-            digest = digest_identities(identify_files(str(model)))
-            yield Head(process.pid, f"http://127.0.0.1:{port}", runtime_dir, log, info, digest)
+            identity = ModelIdentity(digest_identities(identify_files(str(model), METADATA_FILES)))
+            slots = slots_per_rank(EXPERTS, ranks, losses)
+            info = ModelInfo(MODEL_NAME, EXPERTS, slots, valid_tp_sizes=(1,), identity=identity)
+            yield Head(process.pid, f"http://127.0.0.1:{port}", runtime_dir, log, info)
         except Exception as error:
             if not (runtime_dir / "scratch" / STORE_FILE).exists():  # it has failed to start, and is about to log why
                 with contextlib.suppress(subprocess.TimeoutExpired):

@@ -47,12 +47,12 @@ class _Header(msgspec.Struct):
 class Cluster:
     """All worker nodes. The ranks that the supervisor starts stay in their startup while `may_start` is not set."""
 
-    def __init__(self, runtime_dir: Path, model: ModelInfo, digest: str, tasks: asyncio.TaskGroup) -> None:
+    def __init__(self, runtime_dir: Path, model: ModelInfo, tasks: asyncio.TaskGroup) -> None:
         self.engines = Engines(f"ipc://{runtime_dir}/input.sock", f"ipc://{runtime_dir}/output.sock")
         self.may_start = asyncio.Event()
         self.resumed: dict[int, int] = {}  # the epoch in which each running rank serves
         self.last_command_at = 0.0  # to any rank
-        self._runtime_dir, self._model, self._digest, self._group = runtime_dir, model, digest, tasks
+        self._runtime_dir, self._model, self._group = runtime_dir, model, tasks
         self._agents: dict[int, asyncio.StreamWriter] = {}
         self._ranks: dict[int, tuple[int, int]] = {}  # the node and the incarnation of each rank
         self._tasks: dict[tuple[str, int], list[asyncio.Task[None]]] = defaultdict(list)
@@ -108,7 +108,7 @@ class Cluster:
             async for message in TO_AGENT.messages(reader):
                 match message:
                     case a.JoinConfig():
-                        writer.write(encode(a.AgentReady(self._model, self._digest, gpus)))
+                        writer.write(encode(a.AgentReady(self._model, gpus)))
                     case a.JoinRejected():
                         raise StartError(f"a simulated node was rejected: {message.reason}")
                     case n.FenceEpoch():

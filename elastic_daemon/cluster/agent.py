@@ -381,14 +381,14 @@ class Agent:
     async def _configure(self, request: Configure) -> m.AgentReady:
         """Raises ElasticError."""
         node = self._node
-        model, digest = await node.configure(request), await node.get_model_digest()
+        model = await node.configure(request)
         if node.gpus is None:
             await node.simulate_gpus((self._config.ranks or 1) * model.tp_size)
             node.start()
         gpus = node.gpus or ()
         self._kv_pool_dir.wanted = request.kv_pool
         await node.size_kv_pool(min(request.max_ranks, len(gpus) * request.ranks_per_gpu // model.tp_size))
-        return m.AgentReady(model, digest, gpus)
+        return m.AgentReady(model, gpus)
 
     # Periodic checks
 

@@ -7,24 +7,37 @@ of the catalog affects only new requests.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 RETIRED_AFTER_S: Final = 15.0
 """How long a replaced version outlives its last request, so that a gateway can resume that request."""
 DELETED_AFTER_S: Final = 20.0
 """Its file stays longer, until a request that was resumed at the last moment has been reported."""
-MAX_CATALOG_BYTES: Final = 1 << 20
+MAX_CATALOG_BYTES: Final = 3 << 19
 """The supervisor's snapshot contains the catalog, and has a fixed size."""
 
 
 @dataclass(frozen=True)
 class Adapter:
-    """The version with this `digest`, which was read from `path` and given a `name`."""
+    """The version with this `digest`, which was read from `path` and given a `name`.
+
+    One that was loaded while serving has a digest of the model's `weights`, and of the `config` that suits it.
+    """
 
     name: str
     path: str
     digest: str
+    weights: str = ""
+    config: str = ""
+
+
+@dataclass(frozen=True)
+class Withheld:
+    """An adapter that the operator has loaded, but that is not served. Without a `reason`, no rank has seen it yet."""
+
+    adapter: Adapter
+    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -33,10 +46,15 @@ class AdapterCatalog:
 
     served: tuple[Adapter, ...] = ()
     retired: tuple[Adapter, ...] = ()
+    withheld: tuple[Withheld, ...] = ()
+
+    @property
+    def adapters(self) -> tuple[Adapter, ...]:
+        return *self.served, *self.retired, *(one.adapter for one in self.withheld)
 
     @property
     def digests(self) -> frozenset[str]:
-        return frozenset(adapter.digest for adapter in (*self.served, *self.retired))
+        return frozenset(adapter.digest for adapter in self.adapters)
 
     def find(self, name: str) -> Adapter | None:
         return next((adapter for adapter in self.served if adapter.name == name), None)
@@ -46,13 +64,35 @@ class AdapterCatalog:
         served = {one.name: one for one in self.served} | {name: adapter}
         earlier = {(one.name, one.digest): one for one in (*self.retired, *self.served)}
         current = {(one.name, one.digest): one for one in served.values() if one is not None}
-        return AdapterCatalog(tuple(current.values()), tuple(one for key, one in earlier.items() if key not in current))
+        retired = tuple(one for key, one in earlier.items() if key not in current)
+        withheld = tuple(one for one in self.withheld if one.adapter.name != name)
+        return AdapterCatalog(tuple(current.values()), retired, withheld)
 
-    def without(self, digests: Collection[str]) -> AdapterCatalog:
+    def without(self, digests: Collection[str], reason: str) -> AdapterCatalog:
+        """Withhold these versions, and forget them where they are retired."""
         served, retired = (
             tuple(one for one in part if one.digest not in digests) for part in (self.served, self.retired)
         )
-        return AdapterCatalog(served, retired)
+        withheld = (*self.withheld, *map(Withheld, (one for one in self.served if one.digest in digests)))
+        withheld = tuple(Withheld(one.adapter, reason) if one.adapter.digest in digests else one for one in withheld)
+        return AdapterCatalog(served, retired, withheld)
+
+
+def restore(
+    stored: AdapterCatalog, earlier: Collection[Adapter], initial: Collection[Adapter], config: str
+) -> AdapterCatalog:
+    """Return the catalog to start with. `earlier` and `initial` are `--lora-modules` when it was stored, and now.
+
+    A name that the operator has changed there follows the flag. Loaded adapters wait for a rank to accept them.
+    """
+    edited = {adapter.name for adapter in {*earlier} ^ {*initial}}
+    named = (*stored.served, *(one.adapter for one in stored.withheld))
+    kept = [adapter for adapter in named if adapter.name not in edited]
+    return AdapterCatalog(
+        tuple(adapter for adapter in initial if adapter.name in edited or adapter in kept),
+        tuple(adapter for adapter in stored.retired if adapter in initial or adapter.config == config),
+        tuple(Withheld(adapter) for adapter in kept if adapter not in initial),
+    )
 
 
 def expire(
@@ -63,7 +103,7 @@ def expire(
     `in_use` is None while requests may be waiting elsewhere, because no front end or no group is serving.
     """
     times = dict.fromkeys(catalog.digests, now) | dict(last_used)
-    busy = times.keys() if in_use is None else {*in_use, *(adapter.digest for adapter in catalog.served)}
+    busy = times.keys() if in_use is None else {*in_use, *replace(catalog, retired=()).digests}
     times = {digest: now if digest in busy else at for digest, at in times.items()}
-    catalog = catalog.without([digest for digest, at in times.items() if now - at >= RETIRED_AFTER_S])
+    catalog = replace(catalog, retired=tuple(a for a in catalog.retired if now - times[a.digest] < RETIRED_AFTER_S))
     return catalog, {digest: at for digest, at in times.items() if now - at < DELETED_AFTER_S}

@@ -59,6 +59,7 @@ class HealthView:
     build: BuildView = BuildView()
     checkpoint_errors: Mapping[str, str | None] = field(default_factory=dict)  # by node
     needs_restart: tuple[str, ...] = ()  # changed settings that the last reload could not apply
+    warnings: tuple[str, ...] = ()  # how the served model or adapters differ from what the operator may expect
     relayed: int = 0  # the part of `in_flight` that gateways would save
 
     @property
@@ -87,9 +88,10 @@ class HealthView:
         integrity_reason = unchecked and f"ranks without integrity checks, after a failed self-test: {unchecked}"
         errors = self.checkpoint_errors.items()
         checkpoint = "; ".join(f"node {node}: {error}" if node else error for node, error in errors if error)
+        reasons = snapshot.reason, self.watchdog.reason, integrity_reason, checkpoint, *self.warnings
         return {
             "status": snapshot.status.value,
-            "reason": "; ".join(filter(None, (snapshot.reason, self.watchdog.reason, integrity_reason, checkpoint))),
+            "reason": "; ".join(filter(None, reasons)),
             "doing": snapshot.doing,
             "epoch": snapshot.epoch,
             "model": self.model,

@@ -10,6 +10,7 @@ import os
 import socket
 import ssl
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -40,12 +41,12 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.adapters import ServedAdapters
 from elastic_daemon.frontend.background_responses import BackgroundResponses
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.journal.resumable_llm import ResumableAsyncLLM
 from elastic_daemon.frontend.journal.tunnel import FROM_NODE, TunnelMiddleware, describe_capabilities
 from elastic_daemon.frontend.load_metrics import (
     OrcaLoadHeader,
     add_held_requests,
-    set_cache_info,
     sort_serving_ranks_first,
 )
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus
@@ -245,8 +246,8 @@ class ApiServer:
         self._server = EmbeddedServer(make_server_config(app, tls, get_keep_alive_s(), lifespan="on", log_config=None))
 
     async def render_local_metrics(self) -> str:
-        client = self._client
-        families = set_cache_info(self.exposition.collect(), client.cache_config_labels())
+        client = cast(ElasticClient, self._client)
+        families = client.describe_in_metrics(self.exposition.collect())
         return format_families(add_held_requests(families, client.num_held, client.membership.ranks.values()))
 
     async def _render_metrics(self) -> str:
@@ -266,14 +267,16 @@ class ApiServer:
         return ServerState.READY if membership.serving or is_recovering else ServerState.UNAVAILABLE
 
     def _get_status(self, state: ServerState) -> ServerStatus:
-        catalog = self._adapters.catalog
+        catalog, membership = self._adapters.catalog, self._client.membership
         return msgspec.structs.replace(
             self._capabilities,
             models=self._capabilities.models | {adapter.name: adapter.digest for adapter in catalog.served},
             retired=frozenset((adapter.name, adapter.digest) for adapter in catalog.retired),
             loads_adapters=self._fork_request.settings.runtime_lora,
             state=state,
-            weights=self._client.membership.weights,
+            weights=membership.weights,
+            corruption=(membership.cache_generation, membership.distrusted_since),
+            sent_at=time.time(),
             has_room=not self._client.load.is_saturated and self._gates.rejection_reason() is None,
             stalled_s=self._client.stalled_s,
             max_body_bytes=self._size_limits.max_body_bytes,

@@ -89,7 +89,7 @@ def set_lora_info(
 ) -> Iterator[MetricFamily]:
     """Fill the LoRA gauge from (adapter name, is running) pairs. Its value is the Unix time `now`.
 
-    Gateways use this gauge's newest series. Only the first API server would set it, from its own clients' adapters.
+    Gateways use this gauge's newest series. vLLM would keep every earlier one, and see one API server's adapters.
     """
     adapters = sorted(set(requests))
     labels = {

@@ -161,6 +161,9 @@ def refresh_cache_info(llm: AsyncLLM) -> None:
         if getattr(metric, "_name", None) == CACHE_INFO_GAUGE:
             REGISTRY.unregister(metric)
     llm.logger_manager.log_engine_initialized()
+    for logger in llm.logger_manager.stat_loggers:
+        if hasattr(logger, "gauge_lora_info"):
+            logger.gauge_lora_info = None  # `set_lora_info` fills it
 
 
 async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:

@@ -10,6 +10,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.mmap_dict import MmapedDict
 
+from elastic_daemon.gateway.decisions.model_names import ModelNames
 from elastic_daemon.gateway.decisions.protocol import Daemon, Loss, Move
 from watchdog.system.linux import memfd_create
 
@@ -67,7 +68,7 @@ class Metrics:
         self.count(name, upstream, str(bisect_left(BUCKETS_S, seconds)))
         self.count(name, upstream, "sum", amount=seconds)
 
-    def collect(self, daemons: Collection[Daemon]) -> Iterator[Metric]:
+    def collect(self, daemons: Collection[Daemon], names: ModelNames) -> Iterator[Metric]:
         values = Counter[Key]()
         for path in self._paths:
             for text, value, *_ in MmapedDict.read_all_values_from_file(path):
@@ -81,7 +82,7 @@ class Metrics:
                 family.add_metric([reason], values[name, reason])
             yield family
         yield from _describe_upstreams(daemons, values)
-        yield _count_versions(daemons)
+        yield from _count_versions(daemons, names)
 
 
 def _describe_upstreams(daemons: Collection[Daemon], values: Counter[Key]) -> Iterator[Metric]:
@@ -111,10 +112,12 @@ def _describe_upstreams(daemons: Collection[Daemon], values: Counter[Key]) -> It
         yield histogram
 
 
-def _count_versions(daemons: Collection[Daemon]) -> Metric:
+def _count_versions(daemons: Collection[Daemon], names: ModelNames) -> Iterator[Metric]:
     statuses = [one.status for one in daemons if one.status is not None and one.is_ready and one.weight]
     versions = {(name, status.weights, adapter) for status in statuses for name, adapter in status.models.items()}
-    family = GaugeMetricFamily(f"{PREFIX}model_versions", "Different weights under one name.", labels=["model"])
-    for name, count in sorted(Counter(name for name, *_ in versions).items()):
-        family.add_metric([name], count)
-    return family
+    models = dict.fromkeys(names.dropped, 0) | Counter(name for name, *_ in versions)
+    for kind, counts in (("model", models), ("adapter", names.adapter_versions)):
+        family = GaugeMetricFamily(f"{PREFIX}{kind}_versions", "Different weights under one name.", labels=["model"])
+        for name, count in sorted(counts.items()):
+            family.add_metric([name], count)
+        yield family

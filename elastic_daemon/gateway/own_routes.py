@@ -59,10 +59,12 @@ class OwnRoutes:
                 status, reason = "unavailable", "no daemon is ready; the gateway's log says why"
             else:
                 status, reason = "ok", None
-            return JSONResponse({"ready": not reason, "status": status, "reason": reason}, 503 if reason else 200)
+            warning = self._dispatcher.names.warning or None
+            body = {"ready": not reason, "status": status, "reason": reason, "warning": warning}
+            return JSONResponse(body, 503 if reason else 200)
         if path == "/metrics" and DAEMON_METRICS_QUERY not in query.split(b"&"):
             self._refresh()
-            families = list(self._metrics.collect(self._dispatcher.daemons.values()))
+            families = list(self._metrics.collect(self._dispatcher.daemons.values(), self._dispatcher.names))
             registry = cast(Any, SimpleNamespace(collect=lambda: families))
             return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
         return None
@@ -79,7 +81,9 @@ class OwnRoutes:
             return await unavailable("the gateway has not read its --upstreams file yet")(scope, receive, send)
         if after.error is not None:
             return await bad_request(after.error)(scope, receive, send)
-        await asyncio.sleep(self._refresh_s)
+        await asyncio.sleep(2 * self._refresh_s)  # to list a new daemon, and to poll it
         listed = ", ".join(f"{target.url} weight={weight:g}" for target, weight in after.weights)
         values = {} if after.weights == before.weights else {"upstreams": listed}
-        await JSONResponse({"applied": list(values), "needs_restart": [], "values": values})(scope, receive, send)
+        self._refresh()
+        body = {"applied": list(values), "needs_restart": [], "values": values}
+        await JSONResponse(body | {"warning": self._dispatcher.names.warning or None})(scope, receive, send)

@@ -98,6 +98,10 @@ class GatewayServer:
         if (listing := self._upstreams.read()).serial != self._listing_serial:
             self._listing_serial = listing.serial
             self._exchanges.upstreams.set_targets(dict(listing.weights))
+        warning = dispatcher.names.warning
+        dispatcher.names.update(dispatcher.daemons.values(), dispatcher.now)
+        if dispatcher.names.warning not in ("", warning):
+            log.warning("model_names_changed", reason=dispatcher.names.warning)
         statuses = (one.last_status for one in dispatcher.daemons.values() if one.last_status is not None)
         if (edge := {**self._default_edge, **next((status.edge for status in statuses), {})}) != self._edge:
             self._edge, forwarding.root_path = edge, edge["root_path"]

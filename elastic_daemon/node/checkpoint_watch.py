@@ -9,7 +9,7 @@ from pathlib import Path
 
 import structlog
 
-from elastic_daemon.checkpoint.file_identity import (
+from elastic_daemon.checkpoint.identity import (
     FileIdentities,
     describe_mismatch,
     describe_read_error,
@@ -69,7 +69,7 @@ class CheckpointMonitor:
         if not self.model_info.files:  # a Hub snapshot
             os.listdir(self.model_info.directory)
             return {}
-        return identify_files(self.model_info.directory, known=self._last_files)
+        return identify_files(self.model_info.directory, known={**self.model_info.files, **self._last_files})
 
     def _report_status(self, error: str | None) -> None:
         if error is None and self._logged_error is not None:

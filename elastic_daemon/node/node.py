@@ -39,8 +39,6 @@ from elastic_daemon.wire.zygote_messages import (
     ChildInfo,
     Configure,
     ForkRank,
-    GetModelDigest,
-    ModelDigest,
     ModelInfo,
 )
 from watchdog.heartbeat.writer import page_path
@@ -153,9 +151,6 @@ class Node:
         assert listing.model_info is not None, "a snapshot exists only after the model is configured"
         self._request, self.model = request, listing.model_info
         return listing.model_info, listing.children
-
-    async def get_model_digest(self) -> str:
-        return (await self.zygote.call(GetModelDigest(), ModelDigest)).digest
 
     async def size_kv_pool(self, ranks: int, off_reason: str = "") -> None:
         """Size the pool by this node's memory, for the most `ranks` that it may ever run. Raise ConfigError."""

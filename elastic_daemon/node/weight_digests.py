@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_128
 
-from elastic_daemon.checkpoint.file_identity import get_stamp
+from elastic_daemon.checkpoint.identity import get_stamp
 from elastic_daemon.checkpoint.safetensors_io import read_safetensors_header
 from elastic_daemon.controller.experts.weights import pack_tensors
 from elastic_daemon.controller.protocol import WeightFile

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from elastic_daemon.checkpoint.file_identity import describe_changes, describe_read_error
+from elastic_daemon.checkpoint.identity import describe_changes, describe_read_error
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller.protocol import DRAFT_PREFIX, WeightFile
 from elastic_daemon.node.weight_digests import DigestCache

@@ -8,12 +8,12 @@ from dataclasses import replace
 from vllm.config import VllmConfig
 from vllm.model_executor.model_loader.utils import get_draft_load_config
 
-from elastic_daemon.checkpoint.file_identity import describe_changes, describe_read_error, get_stamp
+from elastic_daemon.checkpoint.identity import describe_changes, describe_read_error, get_stamp
 from elastic_daemon.controller.experts.weights import describe_difference
 from elastic_daemon.controller.protocol import DRAFT_PREFIX, WeightFile
 from elastic_daemon.node.weight_digests import DigestCache
 from elastic_daemon.vllm_compat.checkpoint.completeness import SAFETENSORS_LOAD_FORMATS, find_weights
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointChangedError
 
 
 class LoadedCheckpoint:

@@ -9,12 +9,14 @@ import hashlib
 import io
 import json
 import math
+import re
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import safetensors.torch
 import torch
 from vllm.config import ModelConfig, VllmConfig
@@ -27,6 +29,7 @@ from elastic_daemon.controller.adapters import Adapter
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.node.adapter_files import require_space
 from elastic_daemon.node.resources import require_memory
+from elastic_daemon.settings.model_location import mask_url_credentials
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.requests.tensor_checks import find_invalid_value
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
@@ -38,6 +41,14 @@ ADAPTER_WEIGHT_FILES = ("adapter_model.safetensors", "adapter_model.bin", "adapt
 """The first one that exists is used, as in vLLM."""
 COPIES_IN_MEMORY = 3
 """While an adapter is read and converted."""
+
+
+class _Numbers(msgspec.Struct):
+    """The fields of an adapter's configuration that vLLM computes with, without checking their types."""
+
+    r: int
+    lora_alpha: float
+    alpha_pattern: dict[str, float] | None = None
 
 
 @dataclass(frozen=True)
@@ -99,7 +110,7 @@ def copy_adapter(args: Namespace, config: VllmConfig, name: str, path: str, outp
         adapter = _load_adapter(name, _resolve_adapter_dir(path), config.lora_config, config.model_config)
         _require_finite(adapter, config.lora_config.lora_dtype)
     except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from error
+        raise ConfigError(f"{mask_url_credentials(path)}: {error}") from error
     require_space(output.parent, sum(tensor.nbytes for tensor in adapter.tensors.values()))
     tensors = {key: tensor.clone(memory_format=torch.contiguous_format) for key, tensor in adapter.tensors.items()}
     output.write_bytes(safetensors.torch.save(tensors, {"config": json.dumps(asdict(adapter.config))}))
@@ -109,16 +120,18 @@ def copy_adapter(args: Namespace, config: VllmConfig, name: str, path: str, outp
 def open_adapter_copy(path: Path) -> LoRAAdapter:
     """Open what `copy_adapter` has written."""
     with safetensors.safe_open(path, "pt") as file:
-        config = PEFTHelper(**json.loads(file.metadata()["config"]))
+        config = PEFTHelper.from_dict(json.loads(file.metadata()["config"]))
         return LoRAAdapter(path.name, config, {key: file.get_tensor(key) for key in file.keys()}, path.name)  # noqa: SIM118
 
 
 def _adapter_error(module: Any, reason: object, error_type: type[ElasticError] = ConfigError) -> ElasticError:
-    return error_type(f"--lora-modules {module.name}={module.path}: {reason}")
+    return error_type(f"--lora-modules {module.name}={mask_url_credentials(module.path)}: {reason}")
 
 
 def _resolve_adapter_dir(path: str) -> Path:
     """Return the adapter's local directory, downloading it from the Hub if necessary."""
+    if "://" in path:
+        raise ConfigError("an adapter cannot be loaded from a URL; copy it to a directory on the head node")
     local = expand_user_path(path)
     if local.is_dir():
         return local
@@ -135,16 +148,24 @@ def _resolve_adapter_dir(path: str) -> Path:
 def _load_adapter(name: str, directory: Path, config: LoRAConfig, model: ModelConfig) -> LoRAAdapter:
     try:
         positions = getattr(model.hf_text_config, "max_position_embeddings", None)
-        helper = PEFTHelper.from_local_dir(str(directory), positions)
+        fields = json.loads((directory / ADAPTER_CONFIG_FILE).read_bytes())
+        msgspec.convert(fields, _Numbers)
+        helper = PEFTHelper.from_dict(fields | {"vllm_max_position_embeddings": positions})
         helper.validate_legal(config)
-        if not math.isfinite(helper.vllm_lora_scaling_factor):
-            raise ValueError(f"lora_alpha is {helper.lora_alpha}")
+        if not all(map(math.isfinite, (helper.lora_alpha, *helper.alpha_pattern.values()))):
+            raise ValueError("lora_alpha and alpha_pattern must be finite")
+        for pattern in (*helper.rank_pattern, *helper.alpha_pattern):
+            re.compile(pattern)
     except OSError as error:
         raise ConfigError(f"{ADAPTER_CONFIG_FILE}: {error.strerror}") from error
-    except (AttributeError, TypeError, ValueError) as error:
+    except (AttributeError, TypeError, ValueError, re.error) as error:
         hint = "; raise --max-lora-rank" if "max_lora_rank" in str(error) else ""
         raise ConfigError(f"{ADAPTER_CONFIG_FILE}: {str(error).rstrip('.')}{hint}") from error
-    digest = hashlib.sha256(repr(helper).encode())
+    if (directory / "new_embeddings.safetensors").exists():
+        raise ConfigError(
+            "it adds tokens (new_embeddings.safetensors), which vLLM would ignore; merge it into the model"
+        )
+    digest = hashlib.sha256(json.dumps(fields, sort_keys=True).encode())  # the same with any version of vLLM
     return LoRAAdapter(name, helper, _load_tensors(directory, digest.update), digest.hexdigest()[:32])
 
 
@@ -161,9 +182,8 @@ def _require_finite(adapter: LoRAAdapter, dtype: torch.dtype) -> None:
     for name, tensor in adapter.tensors.items():
         if problem := find_invalid_value(tensor, dtype):
             raise ConfigError(f"{name} has {problem}; use a checkpoint from before training diverged")
-        if "_B" in name and (
-            problem := find_invalid_value(tensor.float() * adapter.config.vllm_lora_scaling_factor, dtype)
-        ):
+        _, scale = adapter.config.get_rank_and_scaling(name.removeprefix("base_model.model.").partition(".lora_")[0])
+        if "_B" in name and (problem := find_invalid_value(tensor.float() * scale, dtype)):
             raise ConfigError(f"scaled by lora_alpha, {name} has {problem}")
 
 

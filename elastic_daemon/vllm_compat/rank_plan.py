@@ -12,7 +12,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from elastic_daemon.errors import StartError
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointIdentity
 from elastic_daemon.vllm_compat.lora import LoRAAdapter
 
 

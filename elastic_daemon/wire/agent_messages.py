@@ -69,10 +69,9 @@ class AgentHello:
 
 @dataclass(frozen=True)
 class AgentReady:
-    """The node can start ranks on `gpus`. Its `model_info` and `model_digest` must match the head node's."""
+    """The node can start ranks on `gpus`. Its `model_info` must match the head node's."""
 
     model_info: ModelInfo
-    model_digest: str
     gpus: tuple[str, ...]
 
 

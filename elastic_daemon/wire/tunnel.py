@@ -73,6 +73,8 @@ class ServerStatus(msgspec.Struct, frozen=True):
     edge: dict[str, Any] = {}
     retired: frozenset[tuple[str, str]] = frozenset()
     loads_adapters: bool = False  # while it serves
+    corruption: tuple[int, float] = (0, 0.0)  # the number of findings, and since when the last distrusts tokens
+    sent_at: float = 0.0  # on the same clock
 
 
 _PROGRESS: Final = struct.Struct("!Bf?")

@@ -1,9 +1,8 @@
 """Requests from the supervisor to the zygote, which handles one at a time, and their replies."""
 
-import hashlib
 from dataclasses import dataclass, field
 
-from elastic_daemon.checkpoint.file_identity import FileIdentities
+from elastic_daemon.checkpoint.identity import FileIdentities, ModelIdentity
 from elastic_daemon.controller.adapters import Adapter
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.tls import TlsConfig
@@ -19,6 +18,7 @@ class Configure:
     nodes. `commit` pins a Hugging Face model to the head node's revision. `stall_timeout_s` limits a stalled download.
     `kv_pool` asks for the KV pool, with `kv_pool_bytes` per rank (0: each node chooses). `integrity_checks` applies
     to all ranks, because they run the checks in the same steps. With `runtime_lora`, adapters can be loaded later.
+    `content` is `ModelInfo.content` of another node, in case the head has no weights and so knows only their listing.
     """
 
     arguments: tuple[str, ...]
@@ -35,6 +35,7 @@ class Configure:
     kv_pool_bytes: int = 0
     integrity_checks: bool = False
     runtime_lora: bool = False
+    content: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)
@@ -146,13 +147,8 @@ class ListChildren:
     token: str
 
 
-@dataclass(frozen=True)
-class GetModelDigest:
-    """Request the `ModelDigest`, which all nodes must agree on."""
-
-
 ForkRequest = ForkRank | ForkFrontend | ForkAdapterReader
-ToZygote = Configure | CheckAccess | ForkRequest | Reap | ListChildren | GetModelDigest
+ToZygote = Configure | CheckAccess | ForkRequest | Reap | ListChildren
 
 
 @dataclass(frozen=True)
@@ -165,9 +161,9 @@ class ModelInfo:
     has a `commit` instead of `files`. `required_config` lists further values that must match on all nodes.
     `kv_pool_refusal` says why this configuration cannot use the KV pool. A rank's KV cache takes `kv_bytes_per_token`
     over all its shards, and `kv_cache_bytes` in total; both are 0 if unknown. `kv_offload_bytes` is a rank's
-    `--kv-offloading-size`, which its segment of the pool also provides. `config_digest` covers what determines
-    the answers besides the tensors. `vllm_version` is the one that ranks and front end run. `adapters` are those of
-    `--lora-modules`.
+    `--kv-offloading-size`, which its segment of the pool also provides. `content` is the commit of a model in S3
+    if this node has its weights, and `warning` says why the store's version is not served. `vllm_version` is the one
+    that ranks and front end run. `adapters` are those of `--lora-modules`.
     """
 
     model: str
@@ -184,13 +180,11 @@ class ModelInfo:
     kv_bytes_per_token: int = field(default=0, compare=False)
     kv_cache_bytes: int = field(default=0, compare=False)
     kv_offload_bytes: int = field(default=0, compare=False)
-    config_digest: str = field(default="", compare=False)
+    identity: ModelIdentity = field(default=ModelIdentity(), compare=False)
+    content: str = field(default="", compare=False)
+    warning: str = field(default="", compare=False)
     vllm_version: str = field(default="", compare=False)
     adapters: tuple[Adapter, ...] = field(default=(), compare=False)
-
-    def identify_weights(self, tensors_digest: str) -> str:
-        """Return an id that is equal for two daemons if a response that began on one can continue on the other."""
-        return tensors_digest and hashlib.sha256(f"{self.config_digest} {tensors_digest}".encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)
@@ -250,13 +244,6 @@ class ChildList:
 
 
 @dataclass(frozen=True)
-class ModelDigest:
-    """A `digest` of the model's files that is independent of their location, or a Hugging Face model's commit."""
-
-    digest: str
-
-
-@dataclass(frozen=True)
 class ZygoteError:
     """The reply to a request that failed with `error`. `exit_code` is the daemon's exit status for that error."""
 
@@ -264,4 +251,4 @@ class ZygoteError:
     exit_code: int
 
 
-FromZygote = ModelInfo | DownloadProgress | AccessResult | Forked | Reaped | ChildList | ModelDigest | ZygoteError
+FromZygote = ModelInfo | DownloadProgress | AccessResult | Forked | Reaped | ChildList | ZygoteError

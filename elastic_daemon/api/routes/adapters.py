@@ -1,7 +1,7 @@
 """vLLM's routes that load and unload LoRA adapters, with its bodies and statuses."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
 from fastapi import APIRouter, Request, Response
@@ -17,7 +17,9 @@ DISABLED_REASON = "start the daemon with --enable-lora and VLLM_ALLOW_RUNTIME_LO
 
 
 class Adapters(Protocol):
-    async def load(self, name: str, path: str, *, may_replace: bool) -> None: ...
+    async def load(
+        self, name: str, path: str, *, may_replace: bool, is_abandoned: Callable[[], Awaitable[bool]]
+    ) -> None: ...
     async def unload(self, name: str) -> None: ...
 
 
@@ -36,7 +38,9 @@ def make_adapter_router(plane: AdapterPlane) -> APIRouter:
         if plane.adapters is None:
             return not_found(DISABLED_REASON)
         body = await read_body(request, LoadAdapterBody)
-        change = plane.adapters.load(body.lora_name, body.lora_path, may_replace=body.load_inplace)
+        change = plane.adapters.load(
+            body.lora_name, body.lora_path, may_replace=body.load_inplace, is_abandoned=request.is_disconnected
+        )
         return await _respond(change, body.lora_name, "added")
 
     @router.post(UNLOAD_ADAPTER_PATH, response_class=PlainTextResponse)

@@ -45,7 +45,6 @@ class JoinRequirements:
     daemon_id: str
     config_digest: str
     model: NodeModel
-    model_digest: str
     ranks_per_gpu: int = 1
     max_ranks_per_node: int | None = None
 
@@ -143,14 +142,14 @@ class Admission:
 
     # Joining
 
-    def on_configured(self, name: str, model: NodeModel, model_digest: str, gpus: tuple[str, ...]) -> None:
+    def on_configured(self, name: str, model: NodeModel, gpus: tuple[str, ...]) -> None:
         """Let a node join if it has the head's model, and is compatible with the other workers."""
         assert self._requirements is not None
         roster, node = self._roster, self._roster.nodes[name]
         node.gpus = node.gpus or _assume_fit(gpus, name)
         if model.commit == self._replaced_commit:
             return  # the node reports again after its second invitation
-        if reason := _find_mismatch(self._requirements, node, model, model_digest):
+        if reason := _find_mismatch(self._requirements, node, model):
             return self.reject(name, reason)
         # A head without a GPU cannot know what depends on the GPU type, so worker nodes must also match each other.
         for other in roster.workers:
@@ -225,13 +224,12 @@ def _assume_fit(uuids: tuple[str, ...], node: str) -> tuple[p.GpuSeen, ...]:
     return tuple(p.GpuSeen(gpu_name(uuid, node), True) for uuid in uuids)
 
 
-def _find_mismatch(requirements: JoinRequirements, node: NodeRecord, model: NodeModel, model_digest: str) -> str:
+def _find_mismatch(requirements: JoinRequirements, node: NodeRecord, model: NodeModel) -> str:
     """Return the reason to reject a node, or an empty string."""
     same_model = model == requirements.model
-    # Compare the config before the digest, because a different software version also changes the digest.
     if same_model and (reason := _compare_config(requirements.model, model, "the head node")):
         return reason
-    if not same_model or model_digest != requirements.model_digest:
+    if not same_model or not (model.commit or model.identity.files == requirements.model.identity.files):
         return "the node's model differs from the head node's"
     capacity, limit = requirements.rank_capacity(node), requirements.max_ranks_per_node
     if limit is not None and capacity > limit:

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
+from elastic_daemon.checkpoint.identity import ModelIdentity
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, gpu_name, node_of
 from elastic_daemon.controller.nodes.fence_barrier import FenceBarrier
@@ -23,6 +24,10 @@ class NodeModel(Protocol):
 
     @property
     def commit(self) -> str: ...
+    @property
+    def content(self) -> str: ...
+    @property
+    def identity(self) -> ModelIdentity: ...
     @property
     def tp_size(self) -> int: ...
     @property

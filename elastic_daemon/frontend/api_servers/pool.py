@@ -51,7 +51,7 @@ from elastic_daemon.frontend.api_servers.messages import (
 )
 from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.http_server import DRAIN_POLL_INTERVAL_S, AdmissionStats
-from elastic_daemon.frontend.load_metrics import add_held_requests, set_cache_info, set_lora_info
+from elastic_daemon.frontend.load_metrics import add_held_requests
 from elastic_daemon.frontend.requests.availability import NotServedError, describe_send_failure
 from elastic_daemon.frontend.requests.origin import CURRENT_ORIGIN, Origin
 from elastic_daemon.node.processes.event_loop_liveness import HANG_POLL_INTERVAL_S, HANG_TIMEOUT_S
@@ -398,14 +398,7 @@ class ApiServerPool:
         """Merge the API servers' latest metrics, and add those that only the front end knows."""
         client = self._client
         merged = merge_families((*(process.metrics for process in self._processes), self._metrics_from_exited))
-        total = set_cache_info(merged, client.cache_config_labels())
-        if (lora := client.vllm_config.lora_config) is not None:
-            requests = (
-                (adapter.lora_name, entry.owner is not None and bool(entry.output_token_ids))
-                for entry in client.ledger.entries
-                if (adapter := entry.request.lora_request) is not None
-            )
-            total = set_lora_info(total, requests, lora.max_loras, time.time())
+        total = client.describe_in_metrics(merged)
         held = client.num_held + self.admission_stats.held_in_api_servers
         return tuple(add_held_requests(total, held, client.membership.ranks.values()))
 

@@ -22,7 +22,7 @@ from elastic_daemon.frontend.engine.base_client import decode_ready_response
 from elastic_daemon.frontend.engine.request_digest import digest_request
 from elastic_daemon.frontend.engine.request_prefix import make_prefix_keys
 from elastic_daemon.frontend.engine.zmq_client import ZmqEngineClient
-from elastic_daemon.frontend.load_metrics import GroupLoad
+from elastic_daemon.frontend.load_metrics import GroupLoad, set_cache_info, set_lora_info
 from elastic_daemon.frontend.requests import distrust
 from elastic_daemon.frontend.requests.availability import NotServedError, describe_send_failure
 from elastic_daemon.frontend.requests.disaggregated import RemotePrefillGuard
@@ -46,6 +46,7 @@ from elastic_daemon.frontend.requests.recent_responses import RecentResponses, t
 from elastic_daemon.frontend.requests.routing import RankCapacity
 from elastic_daemon.frontend.requests.validation import wrap_seed
 from elastic_daemon.node.kv_pool.limits import MIN_TOKENS
+from elastic_daemon.telemetry.exposition import MetricFamily
 from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, NON_FINITE, RANK_LOST, REBALANCED
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.multimodal import get_placeholder_token_ids
@@ -161,6 +162,18 @@ class ElasticClient(ZmqEngineClient):
         sample = self._load_sampler.sample(time.monotonic(), ranks, held, refused)
         self._is_saturated = sample is not None and sample.queued > 0
         return sample
+
+    def describe_in_metrics(self, families: Iterable[MetricFamily]) -> Iterable[MetricFamily]:
+        """Fill vLLM's gauges of the KV cache and of the adapters in use."""
+        families = set_cache_info(families, self.cache_config_labels())
+        if (lora := self.vllm_config.lora_config) is None:
+            return families
+        requests = (
+            (adapter.lora_name, entry.owner is not None and bool(entry.output_token_ids))
+            for entry in self.ledger.entries
+            if (adapter := entry.request.lora_request) is not None
+        )
+        return set_lora_info(families, requests, lora.max_loras, time.time())
 
     def in_flight_by_rank(self) -> dict[int, int]:
         return {rank: self.ledger.count_owned(incarnation) for incarnation, rank in self._membership.ranks.items()}
@@ -635,7 +648,7 @@ def _build_attempt(entry: LedgerEntry[EngineCoreRequest]) -> EngineCoreRequest:
     request.sampling_params = without_remote_blocks(request.sampling_params)  # the last owner may have consumed them
     if request.sampling_params is not None:
         request.sampling_params = with_admission_epoch(request.sampling_params, entry.admission_epoch)
-    if request.sampling_params is not None and entry.output_token_ids:
+    if request.sampling_params is not None and (entry.output_token_ids or get_resume_tokens(request.sampling_params)):
         request.sampling_params = make_resume_params(request.sampling_params, entry.output_token_ids)
     if request.sampling_params is not None and entry.cache.prompt_hashes:
         request.sampling_params = with_extra_bytes(request.sampling_params, HASHES_KEY, entry.cache.prompt_hashes)

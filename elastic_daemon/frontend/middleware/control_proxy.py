@@ -16,7 +16,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import unavailable
-from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S, PROBE_PATHS, SAFE_METHODS, is_control_path
+from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S, LOAD_ADAPTER_PATH, PROBE_PATHS, SAFE_METHODS, is_control_path
 from elastic_daemon.api.routes.request_bodies import MAX_BODY_BYTES
 from elastic_daemon.controller.health_report import HEALTHY_STATUSES
 from elastic_daemon.controller.membership import Status
@@ -162,7 +162,11 @@ class ControlProxy:
         is_probe = scope["path"] in PROBE_PATHS and scope["method"] in SAFE_METHODS
         try:
             async with self._probe_semaphores[scope["path"]] if is_probe else contextlib.nullcontext():
-                response = await (self._forward_probe(request) if is_probe else self._forward(request))
+                forwarding = self._forward_probe(request) if is_probe else self._forward(request)
+                is_load = scope["path"] == LOAD_ADAPTER_PATH  # the supervisor gives it up when the connection closes
+                response = await (_cancel_on_disconnect(forwarding, receive) if is_load else forwarding)
+        except ClientDisconnect:
+            return
         except aiohttp.ClientError as error:
             return await unavailable(f"{UNRESPONSIVE_REASON}: {error}")(scope, receive, send)
         if response is None:
@@ -258,17 +262,22 @@ async def _relay_response(response: ControlResponse, receive: Receive, send: Sen
     """Send the response to the client until it is complete or the client disconnects."""
     if response.stream is None:
         return await _send_response(response, send)
-    sending = asyncio.ensure_future(_send_response(response, send))
-    disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
+    with contextlib.closing(response.stream), contextlib.suppress(ClientDisconnect):
+        await _cancel_on_disconnect(_send_response(response, send), receive)
+
+
+async def _cancel_on_disconnect[T](work: Awaitable[T], receive: Receive) -> T:
+    """Raise ClientDisconnect."""
+    working, disconnect = asyncio.ensure_future(work), asyncio.ensure_future(_wait_for_disconnect(receive))
     try:
-        await asyncio.wait((sending, disconnect), return_when=asyncio.FIRST_COMPLETED)
-        if sending.done():
-            sending.result()
+        await asyncio.wait((working, disconnect), return_when=asyncio.FIRST_COMPLETED)
+        if not working.done():
+            raise ClientDisconnect
+        return working.result()
     finally:
-        sending.cancel()
+        working.cancel()
         disconnect.cancel()
-        response.stream.close()
-        await asyncio.gather(sending, disconnect, return_exceptions=True)
+        await asyncio.gather(working, disconnect, return_exceptions=True)
 
 
 async def _send_response(response: ControlResponse, send: Send) -> None:

@@ -119,7 +119,6 @@ class Ledger[R]:
         entry.num_resumed_tokens = len(output_token_ids)
         if output_token_ids:
             entry.moved_from = EARLIER_FRONTEND
-            distrust.mark_progress([entry], -math.inf)  # this group has not computed them
         if prefix is not None:
             prefix.output = entry.output_token_ids
         self.queues.mark_scheduled(owner)

@@ -1,5 +1,6 @@
 """The gateway's state machine. It takes what daemons and connections report, and returns actions."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -7,6 +8,7 @@ from typing import Final
 
 from cachetools import LRUCache
 
+from elastic_daemon.gateway.decisions.model_names import ModelNames
 from elastic_daemon.gateway.decisions.protocol import (
     Action,
     Attempt,
@@ -28,6 +30,9 @@ from elastic_daemon.wire.tunnel import Progress, ServerState, ServerStatus
 MAX_STORED_IDS: Final = 1 << 14
 DEPENDS_ON_DAEMON: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND, HTTPStatus.SERVICE_UNAVAILABLE})
 """Another daemon may have a longer context, the stored response, or room in its queue."""
+POLL_DELAY_S: Final = 2.0
+"""The most by which a status can be older than the dispatcher's time."""
+DISTRUST_MESSAGE: Final = "its daemon found corruption, and the sent tokens may be wrong"
 
 
 @dataclass(frozen=True)
@@ -42,6 +47,7 @@ class Dispatcher:
     def __init__(self, timeouts: Timeouts) -> None:
         self.daemons: dict[str, Daemon] = {}
         self.held: dict[Request, None] = {}
+        self.names = ModelNames()
         self.now = 0.0
         self._timeouts = timeouts
         self._requests: dict[Request, None] = {}
@@ -74,8 +80,18 @@ class Dispatcher:
         daemon.is_expected, daemon.is_silent = self.now - daemon.seen_at < self._timeouts.hold_s, is_silent
         daemon.polled, daemon.status, daemon.is_reachable = poll, status, is_reachable
         daemon.last_status = status or daemon.last_status
+        if status is not None and status.corruption[0] and status.corruption != daemon.corruption:
+            daemon.corruption = status.corruption
+            self._end_distrusted(daemon, self.now - (status.sent_at - status.corruption[1]) - POLL_DELAY_S)
         for request in [request for request in self.held if is_available(daemon, request)]:
             self._place(request)
+
+    def _end_distrusted(self, daemon: Daemon, since: float) -> None:
+        """A daemon confirms the tokens of the streams that it has, but cannot know those that have left it."""
+        for request in tuple(self._requests):
+            is_leaving = request.fallback is not None and request.fallback.daemon is daemon
+            if is_leaving or request.computed_by.get(daemon, -math.inf) >= since:
+                self._end(Fail(request, Loss.MISMATCH, DISTRUST_MESSAGE))
 
     def tick(self, now: float) -> None:
         self.now = now
@@ -230,7 +246,7 @@ class Dispatcher:
         elif request.is_forgotten:
             self._end(Fail(request, Loss.MEMORY, "its daemon failed, and the gateway had no memory to move it"))
         elif request.is_distrusted:
-            self._end(Fail(request, Loss.MISMATCH, "its daemon found corruption, and the sent tokens may be wrong"))
+            self._end(Fail(request, Loss.MISMATCH, DISTRUST_MESSAGE))
         else:
             self._end(Fail(request, Loss.NO_UPSTREAM, "the daemon failed before the response was complete"))
 
@@ -320,6 +336,8 @@ class Dispatcher:
 
     def _release(self, request: Request, attempt: Attempt) -> None:
         daemon, conversation = attempt.daemon, request.demand.conversation
+        if request.has_begun and attempt.has_worked:
+            request.computed_by[daemon] = self.now
         daemon.in_flight -= 1
         daemon.conversations[conversation] -= 1
         if not daemon.conversations[conversation]:

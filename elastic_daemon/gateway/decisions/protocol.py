@@ -20,6 +20,7 @@ class Daemon:
     seen_at: float = 0.0  # when it last had a status, or was first polled
     is_expected: bool = True  # that was within the hold timeout, so no request is refused for its absence
     polled: int = 0  # the number of the last poll
+    corruption: tuple[int, float] = (0, 0.0)  # the last that it has reported
     in_flight: int = 0
     conversations: Counter[bytes] = field(default_factory=Counter)  # of the requests in flight
 
@@ -91,6 +92,7 @@ class Request:
     progress_at: float = 0.0
     served_at: float = 0.0  # when a daemon last had it and was not unavailable
     left: dict[Daemon, int] = field(default_factory=dict)  # with the last poll that had begun by then
+    computed_by: dict[Daemon, float] = field(default_factory=dict)  # the earlier ones, with when it left them
     stalls: Counter[Daemon] = field(default_factory=Counter)  # since its last output
     refused_by: dict[Daemon, int] = field(default_factory=dict)  # with the status, or 0 for a replay that differs
     refused_context: int = -1  # the longest of a daemon that has responded with 400

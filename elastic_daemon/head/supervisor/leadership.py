@@ -125,6 +125,11 @@ class Head:
         controller = self._loop.controller
         return "the head node is starting" if controller is None else controller.node_unready_reason(node)
 
+    @property
+    def term(self) -> int:
+        """Rises with each election, and is 0 without any."""
+        return 0 if self.saved_state is None else self.saved_state.info.term
+
     async def find_served_commit(self, configure: Configure) -> str:
         """Return the leader's Hugging Face commit, or "". A standby that starts with it can take over at once."""
         if self._settings.leader_lease is None:
@@ -133,9 +138,9 @@ class Head:
 
         return await read_served_commit(self._settings.leader_lease, digest_config(configure))
 
-    async def lead(self, model: ModelInfo, model_digest: str, scratch: Path, store: Rendezvous) -> None:
+    async def lead(self, model: ModelInfo, scratch: Path, store: Rendezvous) -> None:
         """Wait to be elected, if there is an election, and then let worker nodes join."""
-        requirements, invitation = make_join_terms(self._settings, model, model_digest)
+        requirements, invitation = make_join_terms(self._settings, model)
         self._unready_reason, self._config_digest, self._commit = None, requirements.config_digest, model.commit
         is_new = self.saved_state is None
         if self.saved_state is None:
@@ -151,9 +156,9 @@ class Head:
 
             self._jobs.spawn(maintain_deletion_costs(workers, lambda: tuple(self._roster.worker_ranks.values())))
 
-    def change_commit(self, model: ModelInfo, model_digest: str) -> None:
+    def change_commit(self, model: ModelInfo) -> None:
         self._commit = model.commit
-        self._agents.change_commit(*make_join_terms(self._settings, model, model_digest))
+        self._agents.change_commit(*make_join_terms(self._settings, model))
 
     async def adopt_ranks(self, min_ranks: int) -> Adoption | None:
         assert self.saved_state is not None
@@ -221,15 +226,14 @@ class Head:
         return election
 
 
-def make_join_terms(settings: Settings, model: ModelInfo, model_digest: str) -> tuple[JoinRequirements, JoinConfig]:
+def make_join_terms(settings: Settings, model: ModelInfo) -> tuple[JoinRequirements, JoinConfig]:
     """Return what a worker node must match, and the message from which it configures the model."""
     configure = replace(make_configure_request(settings), commit=model.commit)  # the model's branch may move
     code = (compatibility.describe_running()[name] for name in compatibility.MUST_MATCH)
     requirements = JoinRequirements(
         get_daemon_id(),
-        digest_config(configure, "" if model.commit else model_digest, *code),
+        digest_config(configure, "" if model.commit else model.identity.files, *code),
         model,
-        model_digest,
         ranks_per_gpu=settings.ranks_per_gpu if settings.device is Device.CUDA else 1,  # agents simulate one per rank
         max_ranks_per_node=settings.losses_at_min_ranks // settings.survive_hosts if settings.survive_hosts else None,
     )

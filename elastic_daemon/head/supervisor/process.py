@@ -127,8 +127,6 @@ class Supervisor:
         try:
             await self._start()
             result = await self._serve()
-            if result.code == 0:
-                links.adapters.forget()
             links.master.send(DaemonExiting())
             self._http.close()
             await self._control.close()

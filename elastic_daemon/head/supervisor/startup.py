@@ -149,11 +149,11 @@ class Startup:
         return await agree_on_commit(settings.commit_lease, model, revision, proposal, settings.start_timeout)
 
     async def _lead(self, store: Rendezvous, config: StartupConfig) -> None:
-        links, digest = self.links, await self.links.head_node.get_model_digest()
+        links = self.links
         links.roster.on_gpus(HEAD_NODE, (p.GpuSeen(gpu, True) for gpu in links.head_node.gpus or ()))
         if links.get_settings().leader_lease is not None:
             await self._stand_by()
-        await links.head.lead(config.model_info, digest, links.runtime.scratch, store)
+        await links.head.lead(config.model_info, links.runtime.scratch, store)
 
     async def _wait_for_workers(self, config: StartupConfig) -> None:
         """Wait until worker nodes offer an earlier head's ranks, or can run those that do not fit here."""
@@ -186,7 +186,7 @@ class Startup:
             links.loop.pending.forget_frontend()
             await links.start_frontend()
             await links.loop.pending.wait_for_frontend()
-        links.head.change_commit(config.model_info, await node.get_model_digest())
+        links.head.change_commit(config.model_info)
         return config
 
     async def _adopt_from_head(self, snapshot: p.ControllerSnapshot, prepared: Prepared) -> frozenset[p.Identity]:
@@ -206,7 +206,7 @@ class Startup:
             links.head_node.restore(make_configure_request(settings), settings.start_timeout),
         )
         if settings.hosts_listen is not None:
-            await links.head.lead(model, await links.head_node.get_model_digest(), links.runtime.scratch, store)
+            await links.head.lead(model, links.runtime.scratch, store)
         return Prepared(store, make_startup_config(model, settings, len(predecessor.controller.wanted)), children)
 
     async def _adopt_from_supervisor(self, snapshot: p.ControllerSnapshot, prepared: Prepared) -> frozenset[p.Identity]:

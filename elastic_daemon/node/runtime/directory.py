@@ -16,7 +16,6 @@ from typing import Final
 from elastic_daemon.errors import StartError
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.files import (
-    ADAPTER_CATALOG,
     ADAPTER_FILE,
     ADAPTERS_DIR,
     FALLBACK_TEMP_DIR,
@@ -102,10 +101,6 @@ class RuntimePaths:
     def adapters_dir(self) -> Path:
         """The directory of the LoRA adapters that were loaded while serving."""
         return self.stable_path / ADAPTERS_DIR
-
-    @property
-    def adapter_catalog(self) -> Path:
-        return self.stable_path / ADAPTER_CATALOG
 
     def list_adapters(self) -> frozenset[str]:
         """Return the digests of the complete adapter files."""

@@ -30,8 +30,6 @@ FALLBACK_TEMP_DIR: Final = "elastic-daemon-tmp"
 """Likewise, a temporary directory for systems without a writable one."""
 
 ADAPTERS_DIR: Final = "adapters"
-ADAPTER_CATALOG: Final = f"{ADAPTERS_DIR}/catalog.json"
-"""While it exists, the daemon has not been stopped on request, and the adapters stay for its restart."""
 ADAPTER_FILE: Final = re.compile(r"[0-9a-f]{32}")
 
 SUBDIR_PATTERNS: Final[Mapping[str, re.Pattern[str]]] = {
@@ -229,10 +227,6 @@ def _clear_subdir(dir_fd: int, subdir: str) -> None:
         if subdir == "scratch":
             for name in (FALLBACK_HOME, FALLBACK_TEMP_DIR):
                 shutil.rmtree(name, ignore_errors=True, dir_fd=fd)  # does not follow symlinks
-        if subdir == ADAPTERS_DIR:
-            _remove_fd_links(fd)
-            if os.access(ADAPTER_CATALOG, os.F_OK, dir_fd=dir_fd):
-                return
         for name in filter(SUBDIR_PATTERNS[subdir].fullmatch, os.listdir(fd)):
             with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                 os.unlink(name, dir_fd=fd)

@@ -15,10 +15,14 @@ STATE_DIR_LINK: Final = "scratch/state-dir"
 """In the runtime directory. A crash leaves it behind."""
 
 
-def history_dir(settings: Settings) -> Path:
+def name_daemon(settings: Settings) -> str:
     """A cluster's jobs may share a home directory. Containers get a new host name each, but name a `--state-dir`."""
     host = "" if settings.state_dir is not None else f"{quote(socket.gethostname(), safe='')}-"
-    return settings.effective_state_dir / f"{HISTORY_PREFIX}{host}{settings.port}"
+    return f"{host}{settings.port}"
+
+
+def history_dir(settings: Settings) -> Path:
+    return settings.effective_state_dir / f"{HISTORY_PREFIX}{name_daemon(settings)}"
 
 
 def previous_history_dir(current: Path) -> Path:

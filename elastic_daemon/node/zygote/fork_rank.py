@@ -78,10 +78,10 @@ def _make_rank_config(model: ConfiguredModel, request: ForkRank, **shard_fields:
         **shard_fields,
     )
     config = build_rank_config(deployment.config, plan)
-    if model.kv_pool_digest and request.kv_pool_dir is not None:
+    if model.has_kv_pool and request.kv_pool_dir is not None:
         from elastic_daemon.vllm_compat.kv_transfer.pool_config import install_pool_connector
 
-        install_pool_connector(config, request.kv_pool_dir, request.kv_pool_bytes, model.kv_pool_digest)
+        install_pool_connector(config, request.kv_pool_dir, request.kv_pool_bytes, model.identity)
     return config
 
 

@@ -5,25 +5,38 @@ vLLM is imported inside the functions, because `import_engine` must run first.
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+import json
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, is_dataclass
 from typing import TYPE_CHECKING, Any
 
 from elastic_daemon import patches
-from elastic_daemon.checkpoint.file_identity import METADATA_FILES, digest_identities, identify_files
+from elastic_daemon.checkpoint.identity import (
+    METADATA_FILES,
+    ModelIdentity,
+    digest_identities,
+    digest_value,
+    identify_files,
+)
 from elastic_daemon.node.network import warn_if_fabrics_unused, warn_if_nvls_enabled
 from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES
 from elastic_daemon.node.processes.rank_code import compute_rank_code_digest
 from elastic_daemon.node.zygote.imports import has_cuda, require_cuda_uninitialized
 from elastic_daemon.vllm_compat import devices
 from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import AuxiliaryFiles, retry_until_readable
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointIdentity
 from elastic_daemon.wire.zygote_messages import Configure, DownloadProgress, ModelInfo
 
 if TYPE_CHECKING:
     from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
+    from elastic_daemon.vllm_compat.checkpoint.s3_cache import S3Cache
     from elastic_daemon.vllm_compat.config.build import Deployment
+
+FUNCTION_FLAGS = (
+    "hf_overrides", "code_revision", "quantization_config", "disable_sliding_window", "logits_processors",
+    "model_class_overrides",
+)  # fmt: skip
+"""The fields of vLLM's ModelConfig that change the answers of the same files, and are off by default."""
 
 
 @dataclass
@@ -41,24 +54,8 @@ class ConfiguredModel:
     packages: dict[str, str]
     """The installed versions when the zygote started."""
 
-    kv_pool_digest: str = ""
-    """Empty if ranks run without the KV pool."""
-
-    @property
-    def digest(self) -> str:
-        """What nodes compare before any rank starts: all files but the tensors, or else the commit."""
-        if self.deployment.s3_commit:  # A head without GPUs has no weight files.
-            return self.deployment.s3_commit
-        model = self.deployment.config.model_config
-        return digest_identities(self.checkpoint.files) if self.checkpoint else f"{model.model} {model.revision}"
-
-    def compute_config_digest(self) -> str:
-        """Return a digest of what determines the answers besides tensors and adapters, without a path or commit."""
-        model = self.deployment.config.model_config
-        directory = self.checkpoint.directory if self.checkpoint else self.snapshots.get_directory(model)
-        files = digest_identities(identify_files(directory, METADATA_FILES)) if directory else self.digest
-        identity = files, str(model.dtype), model.quantization
-        return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
+    identity: ModelIdentity
+    has_kv_pool: bool = False
 
     def require_tokenizer_files(self) -> None:
         """Raise StartError if the tokenizer files have changed since the model was validated.
@@ -77,12 +74,13 @@ def configure_model(
     from elastic_daemon.frontend.dry_run import dry_run_app
     from elastic_daemon.rank.preload import preload_for_ranks
     from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
-    from elastic_daemon.vllm_compat.checkpoint.identity import identify_from_args, pin_model
+    from elastic_daemon.vllm_compat.checkpoint.pinning import identify_from_args, pin_model
     from elastic_daemon.vllm_compat.checkpoint.s3_cache import S3Cache
     from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
     from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
 
-    identity = identify_from_args(request.arguments)
+    expected = identify_from_args(request.arguments)
+    s3_cache = S3Cache(request.stall_timeout_s, on_progress, not is_gpuless(), request.content)
     deployment = build_deployment(
         request.arguments,
         request.ranks,
@@ -93,16 +91,20 @@ def configure_model(
         experimental=request.experimental,
         single_node=request.single_node,
         commit=request.commit,
-        s3_cache=S3Cache(request.stall_timeout_s, on_progress, with_weights=not is_gpuless()),
+        s3_cache=s3_cache,
     )
     dry_run_app(deployment)
     preload_for_ranks(deployment.config)
     patches.check_targets(request.device)
-    checkpoint = pin_model(deployment.config.model_config, identity)
+    checkpoint = pin_model(deployment.config.model_config, expected)
     aux_files = AuxiliaryFiles.from_args(deployment.args)
     snapshots = HubSnapshots(request.stall_timeout_s, on_progress, with_weights=not is_gpuless())
     directory = _download(deployment, snapshots)
-    model = ConfiguredModel(deployment, checkpoint, aux_files, snapshots, directory, request.integrity_checks, packages)
+    metadata_dir = checkpoint.directory if checkpoint else snapshots.get_directory(deployment.config.model_config)
+    identity = identify_model(deployment.config, metadata_dir, aux_files.digests)
+    model = ConfiguredModel(
+        deployment, checkpoint, aux_files, snapshots, directory, request.integrity_checks, packages, identity
+    )
     kv_pool_info = _configure_kv_pool(model) if request.kv_pool else {}
     if has_cuda() and not is_gpuless():
         require_cuda_uninitialized()
@@ -111,13 +113,38 @@ def configure_model(
             warn_if_nvls_enabled()
         if not request.single_node:
             warn_if_fabrics_unused()
-    return model, _describe(model, kv_pool_info)
+    return model, _describe(model, s3_cache, kv_pool_info)
+
+
+def identify_model(config: Any, directory: str, aux_digests: Mapping[str, str]) -> ModelIdentity:
+    """Flags with their defaults are left out, so that a release that adds one can continue earlier streams."""
+    model, text = config.model_config, config.model_config.hf_text_config
+    rope = getattr(text, "rope_parameters", None) or {}
+    short_context = rope.get("original_max_position_embeddings", getattr(text, "original_max_position_embeddings", 0))
+    flags = {
+        **{name: getattr(model, name) for name in FUNCTION_FLAGS},
+        **aux_digests,  # in place of their paths
+        "kv_cache_dtype": config.cache_config.cache_dtype != "auto" and config.cache_config.cache_dtype,
+        "logprobs_mode": model.logprobs_mode != "raw_logprobs" and model.logprobs_mode,
+        "long_rope": rope.get("rope_type") == "longrope" and model.max_model_len > short_context,
+        "hf_config_path": "--hf-config-path" not in aux_digests and model.hf_config_path,
+        "dummy_weights": config.load_config.load_format == "dummy" and f"seed {model.seed}",
+        "watermark": config.watermark_config,
+    }
+    changed = [json.dumps(flag, default=_describe_flag, sort_keys=True) for flag in sorted(flags.items()) if flag[1]]
+    files = digest_identities(identify_files(directory, METADATA_FILES)) if directory else ""
+    settings = str(model.dtype), model.quantization, *map(digest_value, changed)  # one may hold a key
+    return ModelIdentity(files or f"{model.model} {model.revision}", settings)
+
+
+def _describe_flag(value: Any) -> object:
+    return vars(value) if is_dataclass(value) else getattr(value, "__qualname__", str(value))
 
 
 def _download(deployment: Deployment, snapshots: HubSnapshots) -> str:
     """Download the model, its tokenizer and its draft model. Return the directory of the model's weights."""
     from elastic_daemon.patches.overrides import override_attrs
-    from elastic_daemon.vllm_compat.checkpoint.identity import pin_draft_model
+    from elastic_daemon.vllm_compat.checkpoint.pinning import pin_draft_model
     from elastic_daemon.vllm_compat.requests.grammar_backends import preload_grammar_backends
 
     config = deployment.config
@@ -139,7 +166,7 @@ def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
     deployment, config = model.deployment, model.deployment.config
     if refusal := pool_config.find_pool_refusal(config):
         return {"kv_pool_refusal": refusal}
-    model.kv_pool_digest = pool_config.compute_model_digest(config, model.digest)
+    model.has_kv_pool = True
     return {
         "kv_bytes_per_token": pool_config.estimate_kv_bytes_per_token(config),
         "kv_cache_bytes": (config.cache_config.kv_cache_memory_bytes or 0) * deployment.tp_size,
@@ -147,7 +174,7 @@ def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
     }
 
 
-def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo:
+def _describe(model: ConfiguredModel, s3_cache: S3Cache, kv_pool_info: dict[str, Any]) -> ModelInfo:
     from elastic_daemon.vllm_compat.config.rank import get_required_config
     from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
     from elastic_daemon.vllm_compat.lora import list_initial_adapters
@@ -162,7 +189,7 @@ def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo
         deployment.untested_quantization,
         deployment.valid_tp_sizes,
         model.directory,
-        str(deployment.config.model_config.revision or "") if model.checkpoint is None else deployment.s3_commit,
+        str(deployment.config.model_config.revision or "") if model.checkpoint is None else s3_cache.commit,
         (
             *get_required_config(deployment.config),
             *required_code(model.packages, uses_nccl=not is_gpuless()),
@@ -171,7 +198,9 @@ def _describe(model: ConfiguredModel, kv_pool_info: dict[str, Any]) -> ModelInfo
         ),
         {} if model.checkpoint is None else model.checkpoint.files,
         **kv_pool_info,
-        config_digest=model.compute_config_digest(),
+        identity=model.identity,
+        content=s3_cache.content,
+        warning="; ".join(s3_cache.warnings),
         vllm_version=get_vllm_version(),
         adapters=list_initial_adapters(deployment.args, deployment.adapters),
     )

@@ -40,9 +40,7 @@ from elastic_daemon.wire.zygote_messages import (
     ForkRank,
     ForkRequest,
     FromZygote,
-    GetModelDigest,
     ListChildren,
-    ModelDigest,
     ModelInfo,
     Reap,
     ToZygote,
@@ -119,8 +117,6 @@ class Zygote:
             case ListChildren(token):
                 self._server.kill_adapter_readers()
                 return ChildList(token, self._model_info, self._server.children())
-            case GetModelDigest():
-                return ModelDigest(self._require_model().digest)
             case _:
                 assert_never(request)
 

@@ -27,4 +27,5 @@ def read_adapter(model: ConfiguredModel, request: ForkAdapterReader) -> None:
         result = AdapterRead(error=f"it cannot be stored: {error.strerror}", is_temporary=True)
     if result.error:
         output.unlink(missing_ok=True)
-    Path(request.result).write_bytes(encode(result))
+    with contextlib.suppress(OSError):  # the supervisor reports that it is missing
+        Path(request.result).write_bytes(encode(result))

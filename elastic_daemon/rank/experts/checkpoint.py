@@ -22,7 +22,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.expert_copies.files import as_bytes
 from elastic_daemon.rank.loaded_checkpoint import verify_checkpoint_file
 from elastic_daemon.vllm_compat.checkpoint.completeness import find_weights
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointChangedError
 
 NamedTensors = Iterable[tuple[str, torch.Tensor]]  # with their names in the checkpoint
 

@@ -37,7 +37,7 @@ from elastic_daemon.rank.experts.load_plans import (
 )
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment, group_by_layer
 from elastic_daemon.rank.loaded_checkpoint import verify_checkpoint_file
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointChangedError
 from elastic_daemon.vllm_compat.devices import is_accelerator
 from watchdog.system.threads import CallerRunsExecutor
 

@@ -15,7 +15,7 @@ from elastic_daemon.node.expert_copies.files import HostCopies, Weights
 from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.respread import gb_per_s
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointChangedError
 from elastic_daemon.vllm_compat.devices import is_accelerator
 from watchdog.system.threads import CallerRunsExecutor
 

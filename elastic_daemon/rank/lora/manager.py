@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
-import structlog
+import safetensors
 import torch
 from vllm.config import VllmConfig
 from vllm.distributed.parallel_state import get_tp_group
@@ -50,12 +50,11 @@ from elastic_daemon.rank.lora.weight_mapping import (
     track_bypassed_layers,
 )
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.checkpoint.completeness import find_weights
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.lora import LoRAAdapter
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 from elastic_daemon.vllm_compat.transient_errors import is_transient
-
-log = structlog.get_logger(__name__)
 
 _TARGETS: WeakKeyDictionary[torch.nn.Module, LoRATargets] = WeakKeyDictionary()
 """By model. Loading changes the layers, so they are classified before."""
@@ -85,6 +84,26 @@ def _require_compatible(config: VllmConfig, model: torch.nn.Module, adapter: LoR
         if name in layers.dense and not (a.dim() == b.dim() == 2 and 0 < len(a) == b.shape[1] <= max_rank):
             shapes = f"lora_A and lora_B of {name} have the shapes {list(a.shape)} and {list(b.shape)}"
             raise ConfigError(f"{shapes}, but need a common rank of at most {max_rank} (--max-lora-rank)")
+    for name in filter(is_base_embedding_weights, adapter.tensors):
+        if not _is_in_checkpoint(config, name, adapter.tensors[name]):
+            raise ConfigError(f"its {name} differs from the model's, and vLLM would ignore it; merge the adapter")
+
+
+def _is_in_checkpoint(config: VllmConfig, name: str, tensor: torch.Tensor) -> bool:
+    """PEFT saves the embedding and the LM head with an adapter that targets them, in the precision of its training."""
+    model_config, layer = config.model_config, name.removesuffix(".base_layer.weight").rpartition(".")[2]
+    layers = (
+        ("embed_tokens", "lm_head") if getattr(model_config.hf_text_config, "tie_word_embeddings", False) else (layer,)
+    )
+    for path in find_weights(model_config.model, model_config.revision, config.load_config)[1]:
+        with safetensors.safe_open(path, "pt") as file:
+            for key in file.keys():  # noqa: SIM118
+                if key.removesuffix(".weight").rpartition(".")[2] in layers:
+                    stored = file.get_tensor(key)
+                    dtype = min(stored.dtype, tensor.dtype, key=lambda one: -torch.finfo(one).eps)
+                    if torch.equal(stored.to(dtype), tensor.to(dtype)):
+                        return True
+    return False
 
 
 def validate_base_weights(
@@ -292,13 +311,12 @@ class DenseLoRAModelManager(LRUCacheLoRAModelManager):
         # Sorted, so that all processes pick the same one if two names refer to one layer.
         for name in sorted(adapter.loras.keys() & self._layer_aliases.keys()):
             adapter.loras.setdefault(self._layer_aliases[name], adapter.loras.pop(name))
-        if self.lora_config.target_modules is None and (ignored := self.find_ignored_layers(adapter.loras)):
-            raise ConfigError(f"vLLM would ignore the adapter's weights for {ignored[0]}")
-
-    def find_ignored_layers(self, names: Iterable[str]) -> list[str]:
-        """Return those of `names` that are not adapted, except multimodal encoder layers."""
-        encoders = _get_encoder_prefixes(self.model)
-        return sorted(name for name in names if name not in self._layer_aliases and not name.startswith(encoders))
+        encoders = _get_encoder_prefixes(self.model)  # they are accepted only where no request reaches them
+        if ignored := sorted(
+            name for name in adapter.loras.keys() - self._layer_aliases.keys() if not name.startswith(encoders)
+        ):
+            cause = "vLLM would ignore" if self.lora_config.target_modules is None else "--lora-target-modules excludes"
+            raise ConfigError(f"{cause} the adapter's weights for {format_layer_names(ignored)}")
 
     def iter_target_layers(self, adapter: LoRAAdapter) -> Iterator[tuple[str, torch.nn.Module]]:
         """Yield each layer name in the adapter, with the LoRA layer that contains it."""
@@ -347,7 +365,8 @@ class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
 
     def create_lora_manager(self, model: torch.nn.Module, vllm_config: VllmConfig) -> torch.nn.Module:
         """Add LoRA to the model's dense layers. Raises ConfigError."""
-        if any(_targets_embeddings(adapter, model) for adapter in self._preloaded_adapters):
+        needs_embeddings = any(_targets_embeddings(adapter, model) for adapter in self._preloaded_adapters)
+        if needs_embeddings or VLLM.has_lora_embeddings(self.lora_config):
             VLLM.enable_lora_embeddings(self.lora_config)
         try:
             adaptable: torch.nn.Module = super().create_lora_manager(model, vllm_config)
@@ -394,7 +413,6 @@ class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
             if is_transient(error):
                 raise
             return str(error) or type(error).__name__
-        self._warn_if_partial(adapter)
         return None
 
     def _load_adapter(self, lora_request: LoRARequest) -> LoRAModel:
@@ -420,12 +438,4 @@ class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
         for lora_id, adapter in enumerate(self._preloaded_adapters, start=1):
             with _wrap_adapter_errors(adapter):
                 self.add_adapter(LoRARequest(adapter.name, lora_id, adapter.digest))
-            self._warn_if_partial(adapter)
         self.remove_all_adapters()
-
-    def _warn_if_partial(self, adapter: LoRAAdapter) -> None:
-        manager: DenseLoRAModelManager = self._adapter_manager
-        ignored = manager.find_ignored_layers(_get_adapter_shapes(adapter, manager.model))
-        if ignored and get_tp_group().rank_in_group == 0:
-            reason = f"--lora-target-modules excludes the adapter's weights for {format_layer_names(ignored)}"
-            log.warning("adapter_served_in_part", adapter=adapter.name, reason=reason)

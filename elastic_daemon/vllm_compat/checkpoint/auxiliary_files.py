@@ -18,9 +18,9 @@ from pathlib import Path
 import structlog
 from tenacity import BaseRetrying, RetryCallState, Retrying, retry_if_exception, wait_exponential
 
-from elastic_daemon.checkpoint.file_identity import METADATA_FILES, digest_identities
+from elastic_daemon.checkpoint.identity import METADATA_FILES, digest_identities
 from elastic_daemon.errors import ElasticError, StartError
-from elastic_daemon.vllm_compat.checkpoint.identity import identify_checkpoint
+from elastic_daemon.vllm_compat.checkpoint.pinning import identify_checkpoint
 
 log = structlog.get_logger(__name__)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import Any, Final
 
-from elastic_daemon.checkpoint.file_identity import MAX_LISTED_FILES
+from elastic_daemon.checkpoint.identity import list_briefly
 from elastic_daemon.checkpoint.safetensors_io import MAX_HEADER_BYTES, read_safetensors_header
 from elastic_daemon.errors import ConfigError, StartError
 
@@ -26,8 +26,7 @@ def check_checkpoint_complete(model: str, load_config: Any) -> None:
     if load_config.load_format not in SAFETENSORS_LOAD_FORMATS or not os.path.isdir(model):
         return
     if damaged := find_damaged_files(Path(model), lambda: find_weights(model, None, load_config)[1]):
-        more = [f"and {len(damaged) - MAX_LISTED_FILES} more"] if len(damaged) > MAX_LISTED_FILES else []
-        listing = ", ".join([*damaged[:MAX_LISTED_FILES], *more])
+        listing = list_briefly(damaged)
         raise StartError(f"the checkpoint in {model} is incomplete: {listing}; copy it again from a complete source")
 
 

@@ -30,10 +30,11 @@ from vllm.transformers_utils import repo_utils
 from vllm.transformers_utils.repo_utils import get_non_weight_snapshot_path, list_filtered_repo_files
 
 from elastic_daemon import patches
-from elastic_daemon.checkpoint.file_identity import WEIGHT_FILES
+from elastic_daemon.checkpoint.identity import WEIGHT_FILES
 from elastic_daemon.checkpoint.size.estimate import indexed_bytes, indexed_files
 from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.patches.overrides import override_attrs
+from elastic_daemon.vllm_compat.checkpoint.blobs import remove_damaged_files
 from elastic_daemon.vllm_compat.checkpoint.completeness import (
     SAFETENSORS_LOAD_FORMATS,
     check_checkpoint_complete,
@@ -196,7 +197,10 @@ class HubSnapshots:
             if not self._with_weights:
                 return metadata_dir, ""
             with override_attrs(load_config, ignore_patterns=_ignore_patterns(source, metadata_dir, load_config)):
-                return metadata_dir, find_weights(source.repository, source.commit, load_config)[0]
+                directory, files = find_weights(source.repository, source.commit, load_config)
+                if remove_damaged_files(map(Path, files)):
+                    find_weights(source.repository, source.commit, load_config)
+            return metadata_dir, directory
 
         metadata_dir, weights = download_with_retry(source, fetch, self._stall_timeout_s, self._on_progress)
         if self._with_weights:

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from elastic_daemon.checkpoint.file_identity import METADATA_FILES, WEIGHT_FILES, matches_any
+from elastic_daemon.checkpoint.identity import METADATA_FILES, WEIGHT_FILES, matches_any
 from elastic_daemon.errors import ConfigError, ElasticError, StartError
 from elastic_daemon.settings.environment import FALSE_VALUES
 from elastic_daemon.settings.model_location import S3_SCHEME, mask_url_credentials
 
-MODEL_FILES: Final = (WEIGHT_FILES, *METADATA_FILES, "*.json", "*.jinja")
+MODEL_FILES: Final = (WEIGHT_FILES, *METADATA_FILES, "*.json", "*.jinja", "*.py")
 MODEL_DIRECTORIES: Final = ("", "additional_chat_templates/")
 
 DEFAULT_CONCURRENCY: Final = 16
@@ -22,15 +22,16 @@ DOWNLOAD_REQUEST_ATTEMPTS: Final = 8
 """For each part of 8 MiB. boto3 waits for a random time below 1, 2, 4, ... seconds between them."""
 CHANGED_MESSAGE: Final = "its objects changed during the download; start again when the upload is complete"
 CREDENTIALS_HINT: Final = "check the credentials, and that they allow s3:ListBucket and s3:GetObject"
-
-
-class StoreUnavailableError(StartError):
-    """The store, or the service that issues its credentials, does not respond or is overloaded."""
+PERMANENT_ERRORS: Final = ("AccessDenied", "AllAccessDisabled", "InvalidAccessKeyId", "SignatureDoesNotMatch")
+"""Other refusals may pass without the operator, as when a clock is skewed after a boot, or a token has expired."""
 
 
 class S3Object(NamedTuple):
+    """Some stores give all versions of an object the same ETag, or none."""
+
     etag: str
     size: int
+    modified: str
 
 
 class S3Prefix:
@@ -69,7 +70,9 @@ class S3Prefix:
                 for entry in page.get("Contents", ()):
                     name = entry["Key"].removeprefix(prefix)
                     if "/" not in name and not name.startswith(".") and matches_any(name, MODEL_FILES):
-                        files[directory + name] = S3Object(entry["ETag"], entry["Size"])
+                        files[directory + name] = S3Object(
+                            entry.get("ETag", ""), entry["Size"], str(entry.get("LastModified"))
+                        )
         return files
 
     def download(self, name: str, listed: S3Object, file: BinaryIO) -> None:
@@ -82,6 +85,8 @@ class S3Prefix:
     def _require_etag(self, params: dict[str, Any], **_: Any) -> None:
         """boto3 would take whichever version is current when it starts on an object."""
         params["IfMatch"] = self._etag
+        if not self._etag.strip('"'):
+            del params["IfMatch"]
 
 
 def _read_switch(name: str) -> bool | None:
@@ -104,17 +109,18 @@ def translate_errors() -> Iterator[None]:
         code = error.response.get("Error", {}).get("Code", "")
         reason = f"{error.operation_name} returned status {status} ({code})"
         if status >= 500 or status == 429:
-            raise StoreUnavailableError(reason) from None
+            raise StartError(reason) from None
         if status == 412 or (status == 404 and error.operation_name.endswith("Object")):
             raise StartError(CHANGED_MESSAGE) from None
-        hint = "check the bucket's name, the endpoint and the region" if status in (301, 404) else CREDENTIALS_HINT
-        raise ConfigError(f"{reason}; {hint}") from None
+        if status in (301, 404):
+            raise ConfigError(f"{reason}; check the bucket's name, the endpoint and the region") from None
+        raise (ConfigError if code in PERMANENT_ERRORS else StartError)(f"{reason}; {CREDENTIALS_HINT}") from None
     except S3DownloadFailedError:  # boto3's name for status 412
         raise StartError(CHANGED_MESSAGE) from None
     except (boto.ConnectionError, boto.ConnectionClosedError, boto.ReadTimeoutError, RetriesExceededError) as error:
-        raise StoreUnavailableError(mask_url_credentials(str(error).partition("?")[0].replace('"', ""))) from None
+        raise StartError(mask_url_credentials(str(error).partition("?")[0].replace('"', ""))) from None
     except boto.CredentialRetrievalError as error:
-        raise StoreUnavailableError(f"the provider {error.kwargs['provider']} returned no credentials") from None
+        raise StartError(f"the provider {error.kwargs['provider']} returned no credentials") from None
     except boto.NoCredentialsError:  # Not a ConfigError, because an instance's metadata service may be late.
         hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE, or attach a role"
         raise StartError(f"no credentials were found; {hint}") from None

@@ -68,7 +68,7 @@ from elastic_daemon.settings.vllm_flags import (
 )
 from elastic_daemon.vllm_compat import amx, versions
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.checkpoint.identity import set_revision
+from elastic_daemon.vllm_compat.checkpoint.pinning import check_revision, set_revision
 from elastic_daemon.vllm_compat.checkpoint.s3_cache import S3Cache
 from elastic_daemon.vllm_compat.config import (
     batch_invariance,
@@ -141,8 +141,8 @@ def build_deployment(
     _adjust_feature_args(args, device, single_process=single_process, experimental=experimental)
 
     location = args.model
-    s3_commit = (s3_cache or S3Cache()).localize(args, commit)
-    if commit and not s3_commit:
+    check_revision(args)
+    if not (s3_cache or S3Cache()).localize(args, commit) and commit:
         set_revision(args, commit)
 
     # vLLM's own validation, which reads the model's config.json.
@@ -188,9 +188,7 @@ def build_deployment(
     name = args.served_model_name[0] if args.served_model_name else args.model
     per_gpu = 0 if device == "cpu" else ranks_per_gpu
     servers = defaults.resolve_api_server_count(args, config, ranks)
-    return Deployment(
-        args, config, name, experts, slots, per_gpu, tp_size, adapters, untested_format, servers, s3_commit
-    )
+    return Deployment(args, config, name, experts, slots, per_gpu, tp_size, adapters, untested_format, servers)
 
 
 def _check_platform(device: str) -> None:

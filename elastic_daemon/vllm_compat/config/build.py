@@ -72,8 +72,6 @@ class Deployment:
     untested_quantization: str = ""
     """The quantization method, if moving experts is untested with it."""
     api_server_count: int = 1
-    s3_commit: str = ""
-    """Identifies the objects of a model in S3. `config` names their local copy."""
 
     @property
     def valid_tp_sizes(self) -> tuple[int, ...]:

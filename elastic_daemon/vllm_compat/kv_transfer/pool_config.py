@@ -1,6 +1,5 @@
 """Decides whether a configuration can use the KV pool, and adds the pool's connector to a rank's config."""
 
-import hashlib
 import os
 from typing import Final
 
@@ -11,6 +10,7 @@ from vllm.platforms import current_platform
 from vllm.utils.torch_utils import get_kv_cache_torch_dtype
 
 from elastic_daemon import patches
+from elastic_daemon.checkpoint.identity import ModelIdentity
 from elastic_daemon.vllm_compat.kv_transfer.connectors import uses_remote_kv
 from elastic_daemon.vllm_compat.kv_transfer.offloading import CPU_BYTES_KEY, CPU_SPEC_CONFIG
 from elastic_daemon.vllm_compat.kv_transfer.pool_connector import PoolConnector
@@ -68,23 +68,6 @@ def estimate_kv_bytes_per_token(config: VllmConfig) -> int:
     return int(model.get_total_num_hidden_layers() * values * value_bytes * parallel.tensor_parallel_size)
 
 
-def compute_model_digest(config: VllmConfig, checkpoint_digest: str) -> str:
-    """Return a digest of what determines the bytes of a block and is not in its hash. It names no local path."""
-    model, speculative = config.model_config, config.speculative_config
-    identity = (
-        get_vllm_version(),
-        checkpoint_digest,
-        config.load_config.load_format,
-        model.hf_overrides if isinstance(model.hf_overrides, dict) else None,
-        model.dtype,
-        model.quantization,
-        config.cache_config.cache_dtype,
-        config.attention_config.backend,
-        speculative and speculative.method,
-    )
-    return hashlib.sha256(repr(identity).encode()).hexdigest()
-
-
 def _describe_device(config: VllmConfig) -> str:
     """Name what vLLM selects its attention kernels by. Each kernel arranges the values in a block in its own way."""
     if config.device_config.device_type != "cpu":
@@ -106,7 +89,7 @@ def make_transfer_config(options: PoolOptions) -> KVTransferConfig:
     )
 
 
-def install_pool_connector(config: VllmConfig, directory: str, budget_bytes: int, model_digest: str) -> None:
+def install_pool_connector(config: VllmConfig, directory: str, budget_bytes: int, model: ModelIdentity) -> None:
     """Give one rank's config the connector. The front end's config has none, so its API and metrics do not change.
 
     `--kv-offloading-size` uses the pool too, unless the rank's share of the pool is smaller than that size.
@@ -114,7 +97,8 @@ def install_pool_connector(config: VllmConfig, directory: str, budget_bytes: int
     offloading_bytes = get_offloading_bytes(config)
     if budget_bytes < offloading_bytes:
         return
-    plan, digest = get_rank_plan(config), f"{model_digest} {_describe_device(config)}"
+    plan, method = get_rank_plan(config), config.speculative_config and config.speculative_config.method
+    digest = model.derive_key(get_vllm_version(), config.attention_config.backend, method, _describe_device(config))
     options = PoolOptions(directory, plan.incarnation, budget_bytes, digest, plan.shard, offloading_bytes > 0)
     config.kv_transfer_config = make_transfer_config(options)
     patches.apply(

@@ -1,10 +1,12 @@
 """Adapters that are loaded and unloaded while serving, through faults."""
 
+import contextlib
 import json
 import os
 import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection
 from types import SimpleNamespace
 
 import httpx
@@ -12,6 +14,7 @@ import pytest
 
 from bench.lib.gateway import write_key
 from elastic_daemon.controller.adapters import DELETED_AFTER_S
+from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.chaos.multinode.test_head_failover import Deployment, signal_all
 from tests.e2e.agent import Agent
 from tests.e2e.cluster import PROMPTS, START_TIMEOUT_S, Cluster, run_streams
@@ -100,7 +103,26 @@ def test_requests_keep_their_version_through_a_replacement_an_unload_and_a_kill(
         assert run_streams(cluster, ASKED[:1], 1, model="initial")[0].error.startswith("404")
         cluster.wait_until_ok(START_TIMEOUT_S)
         assert_serves(cluster, "sql", second, rank=1)
+        assert httpx.get(f"{cluster.url}/metrics").text.count("vllm:lora_requests_info{") == 1
     assert not (tmp_path / "run" / "adapters").exists()
+
+
+def test_changes_outlast_restarts_and_are_withheld_where_they_no_longer_fit(versions, tmp_path):
+    def start(*flags):
+        shutil.rmtree(tmp_path / "run", ignore_errors=True)  # as a reboot does
+        modules = "--lora-modules", f"sql={first.path}", f"gone={first.path}"
+        return Cluster(tmp_path / "run", "--data-parallel-size", "1", *LORA, *modules, *state, *flags, env=ENV)
+
+    (first, second), state = versions, ("--state-dir", str(tmp_path / "state"))
+    with start() as cluster:
+        load(cluster, "sql", second, tmp_path)
+        load(cluster, "wide", SimpleNamespace(path=write_adapter(tmp_path / "wide", 1, rank=16)), tmp_path)
+        assert change(cluster, "unload", "gone").status_code == 200
+    with start("--max-lora-rank", "8") as cluster:
+        assert list_adapters(cluster) == ["sql"] and "wide" in cluster.health()["reason"]
+        assert run_streams(cluster, ASKED[:1], TOKENS, model="sql")[0].token_ids == second.tokens[0]
+    with start() as cluster:
+        assert list_adapters(cluster) == ["sql", "wide"] and not cluster.health()["reason"]
 
 
 @pytest.fixture(scope="module")
@@ -129,6 +151,14 @@ def edit_tensors(edit):
     return damage
 
 
+def add_lm_head(path, edit=lambda weight: weight.flip(0)):
+    from safetensors.torch import load_file, save_file
+
+    weights, file = load_file(BUNDLED_MODEL / "model.safetensors"), path / "adapter_model.safetensors"
+    weight = edit(weights.get("lm_head.weight", weights["model.embed_tokens.weight"]))
+    save_file(load_file(file) | {"base_model.model.lm_head.base_layer.weight": weight}, file)
+
+
 def edit_config(**fields):
     def damage(path):
         file = path / "adapter_config.json"
@@ -150,6 +180,9 @@ BROKEN = {
     "common rank": edit_tensors(lambda weight: weight[:, :-1]),
     "not a matrix": edit_tensors(lambda weight: weight[0]),
     "lora_alpha": edit_config(lora_alpha=float("inf")),
+    "alpha_pattern": edit_config(alpha_pattern={"q_proj": float("nan")}),
+    "$.r": edit_config(r="8"),
+    "lm_head.base_layer": add_lm_head,
     "scaled by": edit_config(lora_alpha=1e38),
     "DoRA": edit_config(use_dora=True),
     "--max-lora-rank": rewrite(rank=64, r=8),
@@ -166,6 +199,9 @@ def test_broken_adapters_are_refused_and_harm_nobody(cluster, versions, tmp_path
 
     load(cluster, "sql", versions[0], tmp_path)
     assert_serves(cluster, "sql", versions[0], during=load_broken)
+    add_lm_head(with_head := shutil.copytree(versions[1].path, tmp_path / "head"), lambda weight: weight.bfloat16())
+    assert change(cluster, "load", "head", lora_path=str(with_head)).status_code == 200
+    assert "URL" in change(cluster, "load", "remote", lora_path="s3://bucket/adapter").text
     good = str(versions[1].path)
     assert change(cluster, "load", "sql", lora_path=good).status_code == 400
     assert change(cluster, "load", "tiny-moe", lora_path=good).status_code == 400
@@ -209,10 +245,27 @@ def test_whole_response_behind_a_gateway_keeps_its_unloaded_adapter(shared, clus
     assert response.result().json()["choices"][0]["token_ids"][:TOKENS] == versions[0].tokens[0]
 
 
-def test_adapter_whose_only_copy_is_deleted_is_unloaded_and_can_be_loaded_again(cluster, versions, tmp_path):
+def test_hung_loads_block_no_other_and_end_with_their_clients(cluster, versions, tmp_path):
+    os.mkfifo(tmp_path / "adapter_config.json")
+    body = {"lora_name": "hung", "lora_path": str(tmp_path)}
+    with contextlib.ExitStack() as clients:
+        for _ in range(5):
+            client = clients.enter_context(contextlib.closing(HTTPConnection(cluster.url.removeprefix("http://"))))
+            client.request(
+                "POST", "/v1/load_lora_adapter", json.dumps(body), ADMIN | {"Content-Type": "application/json"}
+            )
+        cluster.wait_for(lambda: len(cluster.find_processes("adapter reader")) == 5)
+        load(cluster, "sql", versions[0], tmp_path)
+    cluster.wait_for(lambda: not cluster.find_processes("adapter reader"))
+
+
+def test_a_deleted_copy_returns_from_the_state_directory_or_is_reported(cluster, versions, tmp_path):
     load(cluster, "sql", versions[0], tmp_path)
-    (cluster.runtime_dir / "adapters" / cluster.events("adapter_loaded")[-1]["digest"]).unlink()
-    cluster.wait_for(lambda: "sql" not in list_adapters(cluster))
+    (copy := cluster.runtime_dir / "adapters" / cluster.events("adapter_loaded")[-1]["digest"]).unlink()
+    cluster.wait_for(copy.exists)
+    next(cluster.runtime_dir.glob(f"state/*/{copy.name}.*")).write_bytes(b"damaged")
+    copy.unlink()
+    cluster.wait_for(lambda: "sql" not in list_adapters(cluster) and "sql" in cluster.health()["reason"])
     assert "sql" in [event["adapter"] for event in cluster.events("adapter_lost")]
     load(cluster, "sql", versions[0], tmp_path)
     assert_serves(cluster, "sql", versions[0])
@@ -222,7 +275,8 @@ def test_unused_versions_are_deleted(cluster, versions, tmp_path):
     load(cluster, "sql", versions[0], tmp_path)
     for name in list_adapters(cluster):
         assert change(cluster, "unload", name).status_code == 200
-    cluster.wait_for(lambda: os.listdir(cluster.runtime_dir / "adapters") == ["catalog.json"], 3 * DELETED_AFTER_S)
+    cluster.wait_for(lambda: not os.listdir(cluster.runtime_dir / "adapters"), 3 * DELETED_AFTER_S)
+    assert [file.name for file in cluster.runtime_dir.glob("state/adapters-*/*")] == ["catalog.json"]
 
 
 def test_two_daemons_keep_what_a_gateway_needs_and_a_crashed_one_keeps_its_adapters(versions, tmp_path):
@@ -241,7 +295,7 @@ def test_two_daemons_keep_what_a_gateway_needs_and_a_crashed_one_keeps_its_adapt
         assert_serves(gateway, "only-b", versions[1])
         assert change(b, "unload", "sql").status_code == 200
         assert change(b, "unload", "only-b").status_code == 200
-        while len(os.listdir(b.runtime_dir / "adapters")) > 2:  # until the version that nobody needs is gone
+        while len(os.listdir(b.runtime_dir / "adapters")) > 1:  # until the version that nobody needs is gone
             assert_serves(gateway, "sql", versions[0])
         assert_serves(gateway, "sql", versions[0], during=lambda: signal_all(a, signal.SIGKILL), at_tokens=12)
         a.process.wait(20)

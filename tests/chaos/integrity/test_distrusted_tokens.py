@@ -2,13 +2,17 @@
 
 import asyncio
 import json
+import os
+import signal
 
 import httpx
 import pytest
 
+from bench.lib.gateway import write_key
 from elastic_daemon.wire.corruption_fault import Corruption
 from tests.chaos.integrity.corruption import corrupt, corruptible_cluster, wait_for_finding
 from tests.e2e.cluster import PROMPTS, Trigger, expected_streams, run_streams, stream
+from tests.support.gateway import KEY, Gateway
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -46,3 +50,18 @@ def test_unsent_answers_are_generated_again_and_wrong_streams_end_with_an_error(
     assert any(seen.error for seen in streams)
     for seen, right in zip(streams, expected, strict=True):
         assert json.loads(seen.error)["code"] == 500 if seen.error else seen.outcome == right.outcome
+
+
+def test_a_stream_that_has_outlived_its_front_end_is_still_covered(socket_dir):
+    def damage_and_kill():
+        corrupt(cluster, 1, Corruption("finite"))
+        run_streams(cluster, PROMPTS[:1], 10)
+        os.kill(cluster.find_processes("front end")[0], signal.SIGKILL)
+
+    flags = "--data-parallel-size", "2", "--gateway-key", str(write_key(socket_dir / "daemon.key", KEY))
+    with corruptible_cluster(socket_dir, *flags) as cluster, Gateway(socket_dir, cluster.url) as gateway:
+        streams = run_streams(gateway.wait_until_ready(1), PROMPTS[:4], 900, during=damage_and_kill, at_tokens=40)
+        wait_for_finding(cluster, 1)
+    assert any(seen.error for seen in streams)
+    for seen, right in zip(streams, expected_streams(PROMPTS[:4], TOKENS), strict=True):
+        assert seen.error or seen.token_ids[:TOKENS] == right.token_ids

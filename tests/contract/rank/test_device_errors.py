@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from elastic_daemon.rank.errors import is_device_fault, summarize_error
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointChangedError
 
 
 def wrapped(error: Exception) -> Exception:

@@ -12,7 +12,7 @@ from elastic_daemon.errors import StartError
 from elastic_daemon.vllm_compat import run_in_fork
 from elastic_daemon.vllm_compat.checkpoint import download, partial_files
 from elastic_daemon.vllm_compat.checkpoint.download import HubSource, download_with_retry
-from elastic_daemon.vllm_compat.checkpoint.identity import set_revision
+from elastic_daemon.vllm_compat.checkpoint.pinning import set_revision
 from elastic_daemon.wire.zygote_messages import DownloadProgress
 
 CHUNK = 8192

@@ -2,7 +2,6 @@
 
 import itertools
 import os
-from dataclasses import replace
 
 import pytest
 import torch
@@ -15,6 +14,7 @@ from vllm.v1.core.kv_cache_utils import get_request_block_hasher
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
+from elastic_daemon.checkpoint.identity import ModelIdentity
 from elastic_daemon.node.kv_pool.directory import segment_path
 from elastic_daemon.node.kv_pool.segment import ENTRY, INDEX_OFFSET, Segment
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
@@ -59,7 +59,7 @@ class Rank(World):
         connectors.install_kv_connector(config, "cpu")
         set_rank_plan(config, RankPlan(0, (0,), 1, str(directory), incarnation=incarnation))
         budget = INDEX_OFFSET + slots * (page_bytes(layers) * len(groups) + ENTRY.size + 8)
-        pool_config.install_pool_connector(config, str(directory), budget, digest)
+        pool_config.install_pool_connector(config, str(directory), budget, ModelIdentity(digest))
         blocks = config.cache_config.num_gpu_blocks = BLOCKS * len(groups)
         kv_cache = cache(blocks, *groups)
         self.scheduler = kind(config, kv_cache, StructuredOutputManager(config), BLOCK)
@@ -338,14 +338,3 @@ def test_refusals(flags, reason, monkeypatch):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     refusal = pool_config.find_pool_refusal(config_with(*flags))
     assert reason in refusal and bool(reason) == bool(refusal)
-
-
-def test_the_digest_covers_the_weights_and_the_data_types():
-    def digest(config, weights="a"):
-        return pool_config.compute_model_digest(config, weights)
-
-    config, fp8 = config_with("--dtype", "float32"), config_with("--dtype", "float32")
-    assert digest(config) == digest(fp8)
-    fp8.cache_config = replace(fp8.cache_config, cache_dtype="fp8")
-    others = digest(config, weights="b"), digest(fp8)
-    assert len({digest(config), digest(config_with("--dtype", "bfloat16")), *others}) == 4

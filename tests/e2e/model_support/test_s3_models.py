@@ -63,7 +63,6 @@ def test_worker_node_joins_only_with_the_objects_of_the_head_node(tmp_path, serv
         server.upload("tiny", {"model.safetensors": weights[:-4] + b"else"})
         agents.append(Agent(tmp_path, key, "b", head, environments["b"], warm=False))
         cluster.wait_for(lambda: "--revision" in agents[0].log.read_text(), START_TIMEOUT_S)
-        assert not (tmp_path / "cache-b").exists()
         agents[0].process.terminate()
         agents[0].process.wait()
         server.upload("tiny", {"model.safetensors": weights})

@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from elastic_daemon.checkpoint import file_identity
-from elastic_daemon.checkpoint.file_identity import identify_files
+from elastic_daemon.checkpoint import identity as file_identity
+from elastic_daemon.checkpoint.identity import identify_files
 from elastic_daemon.node.checkpoint_watch import CheckpointMonitor, watch_checkpoint
 from elastic_daemon.wire.zygote_messages import ModelInfo
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from elastic_daemon.controller.adapters import DELETED_AFTER_S, Adapter, AdapterCatalog, expire
+from elastic_daemon.controller.adapters import DELETED_AFTER_S, Adapter, AdapterCatalog, Withheld, expire, restore
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -34,3 +34,21 @@ def test_requests_find_their_version_and_unused_ones_go(seed):
         assert catalog.digests <= last_used.keys()
     catalog, last_used = expire(catalog, last_used, (), 400 + DELETED_AFTER_S)
     assert catalog.digests == last_used.keys() == {adapter.digest for adapter in expected.values()}
+
+
+def test_changes_outlast_a_restart_unless_the_flag_has_changed_for_that_name():
+    earlier = [Adapter(name, name, "flag") for name in ("same", "replaced", "unloaded", "edited", "back", "removed")]
+    loaded = {
+        name: Adapter(name, name, "loaded", "w", "c") for name in ("replaced", "edited", "removed", "new", "added")
+    }
+    stored = AdapterCatalog(tuple(earlier)).change("unloaded", None).change("back", None)
+    for name, adapter in loaded.items():
+        stored = stored.change(name, adapter)
+    edits = (
+        Adapter("edited", "edited", "other"),
+        Adapter("back", "elsewhere", "flag"),
+        Adapter("added", "added", "flag"),
+    )
+    catalog = restore(stored.without({"loaded"}, "a reason of the last run"), earlier, [*earlier[:3], *edits], "c")
+    assert catalog.served == (earlier[0], *edits)
+    assert catalog.withheld == (Withheld(loaded["replaced"]), Withheld(loaded["new"]))

@@ -101,6 +101,8 @@ CASES = {
     "gateway down": ({'up{job="elastic-gateway"}': "0x5"}, 2, ["GatewayDown"]),
     "gateway lost": ({'elastic_gateway_requests_lost_total{reason="mismatch"}': "0 1"}, 1, ["GatewayLostRequests"]),
     "rollout": ({'elastic_gateway_model_versions{model="m"}': "2x40"}, 30, []),
+    "dropped model": ({'elastic_gateway_model_versions{model="m"}': "1 0"}, 1, ["GatewayModelDropped"]),
+    "mixed adapters": ({'elastic_gateway_adapter_versions{model="m"}': "1 2"}, 1, ["GatewayMixedAdapters"]),
     "mixed weights": ({'elastic_gateway_model_versions{model="m"}': "2x70"}, 65, ["GatewayMixedWeights"]),
     "gateway resolves no address": ({'up{job="elastic-gateway"}': "1x5"}, 2, ["GatewayWithoutDaemon"]),
     "gateway has one of two daemons": (

@@ -51,6 +51,7 @@ REMOVED = {
     "POST /upgrade": "POST /upgrade",
     **{name: name for name in ("upgrade_failed", "restart_in_full", "settings_ignored")},
     **{name: name for name in ("nccl_ras_unavailable", "kv_transferred", "kv_transfer_abandoned")},
+    "adapter_served_in_part": "adapter_served_in_part",
     "lib/elastic-daemon/end-leftovers": "end-leftovers",
 }
 """Each removed name, as `missing` reports it, and a word of its upgrade step."""

@@ -4,15 +4,18 @@ import io
 import json
 import os
 import shutil
+from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from elastic_daemon.checkpoint import file_identity
-from elastic_daemon.vllm_compat.checkpoint.identity import (
+from elastic_daemon.checkpoint import identity as file_identity
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.checkpoint.pinning import (
     CheckpointChangedError,
     CheckpointIdentity,
+    check_revision,
     identify_checkpoint,
 )
 from tests.support.documents import ROOT
@@ -37,9 +40,33 @@ def test_unchanged_checkpoint_verifies(model: Path) -> None:
     checkpoint = identify_checkpoint(str(model))
     assert {"model.safetensors", "config.json", "tokenizer.json", "chat_template.jinja"} <= checkpoint.files.keys()
     (model / "README.md").write_text("other words")
-    (model / "eval_results.json").write_text("{}")
+    for unused in ("eval_results.json", "training_config.json", "eval.py"):
+        (model / unused).write_text("{}")
     checkpoint.verify_all()
     checkpoint.verify_metadata()
+
+
+def test_code_and_data_count_if_the_model_names_them(model):
+    overwrite(model / "config.json", b'{"auto_map": {"AutoConfig": "settings.Config"}, "name": "train"}')
+    files = {
+        "settings.py": "from .layers import x",
+        "layers.py": "open('table.json')",
+        "table.json": "",
+        "train.py": "",
+    }
+    for name, text in files.items():
+        (model / name).write_text(text)
+    assert files.keys() - identify_checkpoint(str(model)).files.keys() == {"train.py"}
+
+
+def test_a_directory_refuses_a_revision_that_it_is_not(tmp_path):
+    (snapshot := tmp_path / "snapshots" / ("ab" * 20)).mkdir(parents=True)
+    (tmp_path / "refs").mkdir()
+    (tmp_path / "refs/v1").write_text(snapshot.name)
+    for revision in (None, "main", "v1", "abababa"):
+        check_revision(Namespace(model=str(snapshot), revision=revision))
+    with pytest.raises(ConfigError, match="v2"):
+        check_revision(Namespace(model=str(snapshot), revision="v2"))
 
 
 def test_retargeted_symlink_does_not_affect_the_pinned_directory(tmp_path: Path, model: Path) -> None:

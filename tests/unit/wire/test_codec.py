@@ -92,7 +92,6 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         z.Reap(123),
         z.ForkAdapterReader("sql", "./sql", "/run/incoming", "/run/incoming.json"),
         z.ListChildren("1f"),
-        z.GetModelDigest(),
     ),
     z.FromZygote: (
         z.ModelInfo("m", 16, 8),
@@ -101,12 +100,11 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         z.Forked(123),
         z.Reaped("killed by SIGKILL"),
         z.ChildList("1f", z.ModelInfo("m", 16, 8), (z.ChildInfo(123), z.ChildInfo(124, 2, 7))),
-        z.ModelDigest("1f"),
         z.ZygoteError("--port: no", 2),
     ),
     a.FromAgent: (
         a.AgentHello("b", "0.1.0", ("cpu-0",), (a.RunningRank(2, 7, (123,)),), "12-345", 4711),
-        a.AgentReady(z.ModelInfo("m", 16, 8), "1f", ("GPU-1",)),
+        a.AgentReady(z.ModelInfo("m", 16, 8), ("GPU-1",)),
         z.DownloadProgress("acme/model", 1, 2),
         a.AgentFailed("no such model"),
         n.RankForked(2, 7, (123, 124)),

@@ -320,6 +320,24 @@ groups:
           description: "Requests wait, and get 503 after the hold timeout."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-without-daemon"
 
+      - alert: GatewayModelDropped
+        expr: elastic_gateway_model_versions == 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "no daemon with a weight serves {{ $labels.model }} any more"
+          description: "Its requests get 404."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-model-dropped"
+
+      - alert: GatewayMixedAdapters
+        expr: elastic_gateway_adapter_versions > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "daemons serve different versions of the adapter {{ $labels.model }}"
+          description: "Answers depend on the daemon."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-mixed-adapters"
+
       - alert: GatewayMixedWeights
         expr: elastic_gateway_model_versions > 1
         for: 1h

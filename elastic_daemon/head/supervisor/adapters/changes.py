@@ -1,43 +1,45 @@
 """Loads and unloads adapters on all nodes or on none.
 
 A load reads the adapter, copies it to every node with ranks, and has one rank try it. None of that is visible. The new
-catalog is then saved for the next supervisor and head, and only then sent to the front end.
+catalog is then saved for the next start, supervisor and head, and only then sent to the front end.
 """
 
 import asyncio
 import contextlib
-import hashlib
 import time
-from collections.abc import Callable
-from dataclasses import asdict
-from typing import Final
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Final, cast
 
 import msgspec
-import structlog
 
-from elastic_daemon.controller.adapters import MAX_CATALOG_BYTES, Adapter, AdapterCatalog, expire
+from elastic_daemon.checkpoint.identity import list_briefly
+from elastic_daemon.concurrency import BackgroundTasks
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.adapters import MAX_CATALOG_BYTES, Adapter, AdapterCatalog, Withheld, expire, restore
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
+from elastic_daemon.controller.experts.weights import digest_files
 from elastic_daemon.controller.nodes.head_failover import Adoption
 from elastic_daemon.controller.nodes.roster import Roster
 from elastic_daemon.errors import ConfigError, ControlClosed, OperationUnavailable
 from elastic_daemon.head.supervisor.adapters.copies import AdapterCopies
 from elastic_daemon.head.supervisor.adapters.reader import PREFIX, AdapterReader
+from elastic_daemon.head.supervisor.adapters.store import AdapterStore, StoredAdapters
 from elastic_daemon.head.supervisor.links.frontend import FrontendLink
 from elastic_daemon.head.supervisor.links.nodes import NodeLinks
 from elastic_daemon.head.supervisor.links.ranks import RankLinks
 from elastic_daemon.node.node import Node
 from elastic_daemon.node.runtime.directory import RuntimePaths
 from elastic_daemon.node.runtime.rank_files import try_unlink
-from elastic_daemon.node.runtime.state_files import load_state, save_state
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.events import EventLog
-
-log = structlog.get_logger(__name__)
 
 MAINTENANCE_INTERVAL_S: Final = 1.0
 POLL_INTERVAL_S: Final = 0.05
 MAX_RANK_LOSSES: Final = 2
 """While they try an adapter, which may itself be the cause."""
+DIGITS: Final = 12
+"""Of the digests that each entry of the catalog repeats."""
 
 
 class AdapterChanges:
@@ -52,10 +54,15 @@ class AdapterChanges:
         nodes: NodeLinks,
         frontend: FrontendLink,
         ranks: RankLinks,
+        tasks: BackgroundTasks,
         get_node: Callable[[], Node],
+        get_term: Callable[[], int],
     ) -> None:
         self._get_settings, self._runtime, self._events, self._roster = get_settings, runtime, events, roster
         self._frontend, self._ranks, self._get_node = frontend, ranks, get_node
+        self._tasks, self._get_term = tasks, get_term
+        self._dispatch_ready, ranks.on_ready = ranks.on_ready, self._on_rank_ready
+        self._store = AdapterStore(get_settings(), runtime)
         self.copies = AdapterCopies(nodes, self._get_digests)
         self.saved = frontend.adapters
         """None while the adapters are those of `--lora-modules`."""
@@ -80,19 +87,40 @@ class AdapterChanges:
         """The head node is first, and always has the files."""
         return [HEAD_NODE, *sorted(set(self._roster.worker_ranks.values()))]
 
+    @property
+    def _config(self) -> str:
+        """A digest of everything that can make a rank refuse an adapter."""
+        model = self._get_node().model
+        assert model is not None
+        return model.identity.derive_key(self._get_settings().vllm_flags, model.required_config)[:DIGITS]
+
+    @property
+    def warning(self) -> str:
+        withheld = [f"{one.adapter.name} ({one.reason})" for one in self._catalog.withheld if one.reason]
+        return f"adapters that are not served until you load them again: {list_briefly(withheld)}" if withheld else ""
+
     def _get_digests(self) -> frozenset[str]:
         """Every zygote has the adapters of `--lora-modules` in memory."""
-        return self._catalog.digests.union(self._staged, self._last_used) - self._initial.digests
+        catalog = self._catalog
+        waiting = (one.adapter for one in catalog.withheld if not one.reason)
+        loaded = {adapter.digest for adapter in (*catalog.served, *catalog.retired, *waiting) if adapter.weights}
+        unloaded = self._last_used.keys() - self._initial.digests - catalog.digests
+        return frozenset(loaded | self._staged | unloaded)
 
     # Changes
 
-    async def load(self, name: str, path: str, *, may_replace: bool) -> None:
+    async def load(
+        self, name: str, path: str, *, may_replace: bool, is_abandoned: Callable[[], Awaitable[bool]]
+    ) -> None:
+        """`is_abandoned` returns whether the client has left, and may since have made another change."""
         self._require_free(name, may_replace)
-        self._reader = self._reader or AdapterReader(self._get_node().zygote)
-        async with self._reader.read(name, path, self._runtime.adapters_dir) as (digest, file), self._lock:
+        self._reader = self._reader or AdapterReader(self._get_node().zygote, self._tasks)
+        reading = self._reader.read(name, path, self._runtime.adapters_dir, is_abandoned)
+        async with reading as (digest, file), self._lock:
             self._require_free(name, may_replace)
-            catalog = self._catalog.change(name, Adapter(name, path, digest))
-            if len(msgspec.json.encode(catalog)) > MAX_CATALOG_BYTES:
+            assert self._frontend.published is not None
+            adapter = Adapter(name, path, digest, self._frontend.published.weights[:DIGITS], self._config)
+            if len(msgspec.json.encode(catalog := self._catalog.change(name, adapter))) > MAX_CATALOG_BYTES:
                 raise ConfigError(f"the daemon already has {len(self._catalog.served)} adapters; unload some")
             try:
                 self._staged.add(digest)
@@ -100,7 +128,8 @@ class AdapterChanges:
                 file.rename(file.with_name(digest))
                 await self._distribute(digest)
                 await self._try_on_a_rank(digest)
-                await self._commit(catalog)
+                await self._save(catalog)
+                await self._publish(catalog)
             finally:
                 self._staged.clear()
         self._events.record("adapter_loaded", {"adapter": name, "path": path, "digest": digest})
@@ -108,9 +137,10 @@ class AdapterChanges:
     async def unload(self, name: str) -> None:
         self._require_started()
         async with self._lock:
-            if self._catalog.find(name) is None:
+            if (catalog := self._catalog.change(name, None)) == self._catalog:
                 raise LookupError(f"The lora adapter '{name}' cannot be found.")
-            await self._commit(self._catalog.change(name, None))
+            await self._save(catalog)
+            await self._publish(catalog)
         self._events.record("adapter_unloaded", {"adapter": name})
 
     def _require_started(self) -> None:
@@ -154,14 +184,16 @@ class AdapterChanges:
                 raise OperationUnavailable("no rank is serving")
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _commit(self, catalog: AdapterCatalog) -> None:
+    async def _save(self, catalog: AdapterCatalog) -> None:
+        await self._store.save(StoredAdapters(catalog, self._initial.served, self._get_term()))
+
+    async def _publish(self, catalog: AdapterCatalog) -> None:
+        for one in {*catalog.withheld} - {*self._catalog.withheld}:
+            if one.reason:
+                fields = {"adapter": one.adapter.name, "path": one.adapter.path, "reason": one.reason}
+                self._events.record("adapter_lost", fields)
         self.saved = catalog
         self.save_snapshot()
-        try:
-            save_state(self._runtime.adapter_catalog, durable=False, config=self._digest_config(), **asdict(catalog))
-        except OSError as error:
-            log.warning("adapters_not_saved", error=error.strerror)
-            try_unlink(self._runtime.adapter_catalog)  # or a restart would serve earlier versions
         # Each reply shows that an agent has the snapshot. A node that does not reply is about to be lost.
         await asyncio.gather(*map(self.copies.list_files, self._serving_nodes[1:]), return_exceptions=True)
         applied = asyncio.Event()
@@ -169,38 +201,57 @@ class AdapterChanges:
         self._frontend.call_when_applied(applied.set)
         await applied.wait()
 
-    # Startup and shutdown
+    # Startup
 
     async def restore(self, adoption: Adoption | None) -> None:
-        """In the first supervisor, continue with the adapters of an earlier head, or of this one before its crash."""
-        settings = self._get_settings()
+        """In the first supervisor, continue with the adapters of an earlier head, or with the stored ones."""
+        if not ((may_change := self._get_settings().runtime_lora) or self._initial.served):
+            return
         if adoption is not None:
             self.saved = adoption.state.adapters
-        elif settings.runtime_lora and settings.leader_lease is None:  # or another head may have changed them since
-            self.saved = load_state(self._runtime.adapter_catalog, "adapters", self._parse_saved)
+        elif (stored := await self._store.load()) is not None:
+            self.saved = restore(stored.catalog, stored.initial, self._initial.served, self._config)
+            if not may_change or self._get_term() > stored.term + 1:
+                reason = "another head may have changed it" if may_change else "--runtime-lora is off"
+                self.saved = self.saved.without(self._get_digests(), reason)
         if self.saved is None:
-            self.forget()
-        else:
-            self._events.record("adapters_restored", {"adapters": [one.name for one in self.saved.served]})
-        nodes = [HEAD_NODE, *sorted(adoption.nodes if adoption and self.saved else ())]
+            return
+        nodes = [HEAD_NODE, *sorted(adoption.nodes if adoption else ())]
         for node in nodes:
             await self._complete(node, nodes)
-        if self.saved is not None:
-            await self._commit(self.saved)
+        await self._publish(self.saved)
+        names = {adapter.name for adapter in replace(self.saved, retired=()).adapters}
+        self._events.record("adapters_restored", {"adapters": sorted(names)})
 
-    def _digest_config(self) -> str:
-        model = self._get_node().model
-        assert model is not None
-        config = self._get_settings().vllm_flags, model.config_digest, model.required_config, model.commit
-        return hashlib.sha256(repr(config).encode()).hexdigest()
+    def _on_rank_ready(self, ready: p.RankReady) -> None:
+        """No group forms until a rank has seen the stored adapters, so their requests get no 404 meanwhile."""
 
-    def _parse_saved(self, body: object) -> AdapterCatalog | None:
-        assert isinstance(body, dict)
-        return msgspec.convert(body, AdapterCatalog) if body["config"] == self._digest_config() else None
+        async def check_adapters() -> None:
+            async with self._lock:
+                catalog = self._catalog
+                for adapter in [one.adapter for one in catalog.withheld if not one.reason]:
+                    if reason := await self._find_refusal(adapter, ready):
+                        others = (one for one in catalog.withheld if one.adapter != adapter)
+                        catalog = replace(catalog, withheld=(*others, Withheld(adapter, reason)))
+                    else:
+                        catalog = catalog.change(adapter.name, replace(adapter, config=self._config))
+                if catalog != self._catalog:
+                    await self._publish(catalog)
+            self._dispatch_ready(ready)
 
-    def forget(self) -> None:
-        """Without the catalog, the files go with the runtime directory."""
-        try_unlink(self._runtime.adapter_catalog)
+        if all(one.reason for one in self._catalog.withheld):
+            return self._dispatch_ready(ready)
+        self._tasks.spawn(check_adapters())
+
+    async def _find_refusal(self, adapter: Adapter, ready: p.RankReady) -> str | None:
+        if not digest_files(ready.weights).startswith(adapter.weights):
+            return "it was loaded for other weights"
+        if adapter.config == self._config:
+            return None
+        with contextlib.suppress(ControlClosed, TimeoutError, RuntimeError, KeyError):
+            reasons = await self._ranks.call([(ready.rank, ready.incarnation)], "check_adapter", adapter.digest)
+            return cast(str | None, reasons[ready.rank])
+        return "no rank could try it"
 
     # Maintenance
 
@@ -227,7 +278,10 @@ class AdapterChanges:
                 in_use = self._frontend.get_adapters_in_use()
                 catalog, self._last_used = expire(self._catalog, self._last_used, in_use, time.monotonic())
                 if catalog != self._catalog:
-                    await self._commit(catalog)
+                    await self._publish(catalog)
+                if self.saved is not None and not self._store.is_busy:  # which also undoes a change that has failed
+                    with contextlib.suppress(OperationUnavailable):
+                        await self._save(self.saved)
 
     def _start_completing(self, node: str) -> None:
         if node not in self._completing:
@@ -237,15 +291,12 @@ class AdapterChanges:
     async def _complete(self, node: str, sources: list[str]) -> None:
         """Delete and copy a node's files. A failure is reported by the load or the rank that waits for them."""
         with contextlib.suppress(OperationUnavailable):
-            if lost := await self.copies.complete(node, sources) - self._staged:
+            if missing := await self.copies.complete(node, sources) - self._staged:
+                await self._store.copy_back(missing)
                 async with self._lock:
-                    await self._drop(lost & await self.copies.complete(node, sources))
+                    await self._drop(missing & await self.copies.complete(node, sources))
 
     async def _drop(self, lost: frozenset[str]) -> None:
-        """Unload versions that no node has, so that clients get a 404 and their operator loads them again."""
         self._last_used = {digest: at for digest, at in self._last_used.items() if digest not in lost}
-        for adapter in self._catalog.served:
-            if adapter.digest in lost:
-                self._events.record("adapter_lost", {"adapter": adapter.name, "path": adapter.path})
         if lost & self._catalog.digests:
-            await self._commit(self._catalog.without(lost))
+            await self._publish(self._catalog.without(lost, "its stored copy is missing or damaged"))

@@ -68,6 +68,7 @@ class SupervisorControlPlane:
             build=_describe_build(node.model, links.frontend.weights_id),
             checkpoint_errors={name: record.checkpoint_error for name, record in links.roster.nodes.items()},
             needs_restart=self._reloader.needs_restart,
+            warnings=() if node.model is None else (node.model.warning, links.adapters.warning),
         )
 
     def diagnostics(self) -> dict[str, Any]:

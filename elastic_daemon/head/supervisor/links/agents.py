@@ -195,8 +195,8 @@ class AgentLinks:
         match message:
             case m.AgentHeartbeat(pages):
                 return self.pages.update((incarnation for _, incarnation in self._roster.nodes[name].ranks), pages, now)
-            case m.AgentReady(model, model_digest, gpus):
-                self._admission.on_configured(name, model, model_digest, gpus)
+            case m.AgentReady(model, gpus):
+                self._admission.on_configured(name, model, gpus)
             case m.AgentFailed(error):
                 self._admission.reject(name, error)
             case m.AgentLeaving(within_s):
@@ -250,7 +250,9 @@ class AgentLinks:
             match output:
                 case r.InviteNode(node, adopt):
                     assert self._invitation is not None
-                    self.send(node, replace(self._invitation, adopt=adopt))
+                    content = next((one.model.content for one in self._roster.workers if one.model), "")
+                    configure = replace(self._invitation.configure, content=content)
+                    self.send(node, replace(self._invitation, configure=configure, adopt=adopt))
                 case r.AcceptNode(node):
                     self.send(node, m.JoinAccepted())
                     if self._state is not None:

@@ -102,7 +102,9 @@ def build_links(
     ranks = RankLinks(frontend, nodes, roster.barrier, metrics, loop.dispatch, settings.log_level)
     verdicts = VerdictIntake(events, metrics, loop.health_snapshot, loop.dispatch, frontend.report_gpu_fault)
     frontend.adapters = None if predecessor is None else predecessor.adapters
-    adapters = AdapterChanges(get_settings, runtime, events, roster, nodes, frontend, ranks, lambda: node)
+    adapters = AdapterChanges(
+        get_settings, runtime, events, roster, nodes, frontend, ranks, tasks, lambda: node, lambda: head.term
+    )
     progress, on_file = systemd.report_progress, adapters.copies.on_reply
     reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, progress, events, on_file)
 

@@ -112,7 +112,7 @@ class FrontendLink:
     def weights_id(self) -> str:
         """Identifies the served weights. It is empty until the first group has formed."""
         model = self._get_model()
-        return model.identify_weights(self.published.weights) if model and self.published else ""
+        return model.identity.identify_weights(self.published.weights) if model and self.published else ""
 
     def are_moves_pending(self) -> bool:
         """Return whether requests may still need the KV blocks of a rank that has left."""

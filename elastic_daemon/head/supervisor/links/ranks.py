@@ -34,6 +34,7 @@ class RankLinks:
         self._dispatch = dispatch
         self._log_level = log_level
         self._peers: dict[int, dict[int, RankPeer]] = defaultdict(dict)  # by rank and incarnation
+        self.on_ready: Callable[[p.RankReady], None] = dispatch
         self._rendezvous: Rendezvous | None = None
         self._pending_fences: dict[int, p.Fence] = {}  # for ranks that have not yet reconnected after a failover
 
@@ -67,7 +68,7 @@ class RankLinks:
         if isinstance(message, p.RankFailed):
             self._frontend.report_exit_cause((peer.rank, peer.incarnation), message.error)
         self._metrics.record_rank_event(message)
-        self._dispatch(message)
+        self.on_ready(message) if isinstance(message, p.RankReady) else self._dispatch(message)
 
     def remove_rank(self, identity: p.Identity) -> None:
         rank, incarnation = identity

@@ -22,7 +22,7 @@ from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 from elastic_daemon.rank.integrity.weights import WeightChecker
 from elastic_daemon.rank.loaded_checkpoint import LoadedCheckpoint
-from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedError
+from elastic_daemon.vllm_compat.checkpoint.pinning import CheckpointChangedError
 from tests.contract.rank.experts.fake_layer import FakeLayer
 from tests.support import fork_server
 

@@ -1,16 +1,12 @@
 """A model with a LoRA adapter gives the same output as a checkpoint with that adapter merged in."""
 
 import re
-from functools import partial
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
-from structlog.testing import capture_logs
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.rank.lora import manager
-from elastic_daemon.rank.lora.manager import DenseLoRAModelManager, ElasticWorkerLoRAManager
+from elastic_daemon.rank.lora.manager import DenseLoRAModelManager
 from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
@@ -59,28 +55,10 @@ def test_ignored_adapter_layer_is_rejected_without_target_modules():
     model_manager = SimpleNamespace(
         model=model, lora_config=config, _layer_aliases={"o_proj": "o_proj"}, _permute_rows=lambda _, b: b
     )
-    model_manager.find_ignored_layers = partial(DenseLoRAModelManager.find_ignored_layers, model_manager)
     targets = ("o_proj", "vision.o_proj", "router")
     adapter = SimpleNamespace(loras={name: SimpleNamespace(lora_b=None) for name in targets})
     with pytest.raises(ConfigError, match=r" router$"):
         DenseLoRAModelManager.remap_adapter(model_manager, adapter)
     config.target_modules = ["o_proj"]
-    DenseLoRAModelManager.remap_adapter(model_manager, adapter)
-    assert "o_proj" in adapter.loras
-
-
-@pytest.mark.parametrize("is_first_shard", [True, False])
-def test_only_first_shard_logs_partly_served_adapters(is_first_shard, monkeypatch):
-    model_manager = SimpleNamespace(model=None, _layer_aliases={"o_proj": "o_proj"})
-    model_manager.find_ignored_layers = partial(DenseLoRAModelManager.find_ignored_layers, model_manager)
-    targets = {"complete": ["o_proj"], "partial": ["o_proj", "router"]}
-    rank = Mock(_adapter_manager=model_manager)
-    monkeypatch.setattr(manager, "_get_adapter_shapes", lambda adapter, _: targets[adapter.name])
-    monkeypatch.setattr(manager, "get_tp_group", lambda: SimpleNamespace(rank_in_group=0 if is_first_shard else 1))
-    with capture_logs() as logs:
-        for name in targets:
-            ElasticWorkerLoRAManager._warn_if_partial(rank, SimpleNamespace(name=name))
-    assert [(entry["event"], entry["adapter"]) for entry in logs] == [
-        ("adapter_served_in_part", "partial")
-    ] * is_first_shard
-    assert all(re.fullmatch(r"--lora-target-modules .* router", entry["reason"]) for entry in logs)
+    with pytest.raises(ConfigError, match=r"--lora-target-modules .* router$"):
+        DenseLoRAModelManager.remap_adapter(model_manager, adapter)

@@ -79,7 +79,7 @@ class Head:
         self.roster, self.connections = r.Roster(), {}
         self.roster.on_gpus(HEAD_NODE, ())
         self.admission, self.timeouts = Admission(self.roster, "", ""), NodeTimeouts(self.roster, world.now)
-        self.admission.open(JoinRequirements(self.info.id, "config", MODEL, "files"), may_adopt=True)
+        self.admission.open(JoinRequirements(self.info.id, "config", MODEL), may_adopt=True)
         self.lineage, self.generation, self.revisions = self.info.id, 0, itertools.count()
         self.state, self.lost_nodes, self.heads = None, [], ()
         self.messages_left = world.rng.randint(1, 40) if world.is_faulty and world.rng.random() < 0.3 else -1
@@ -138,7 +138,7 @@ class Head:
             case "closed":
                 self.roster.drop(name, "disconnected")
             case "configured":
-                self.admission.on_configured(name, MODEL, "files", ())
+                self.admission.on_configured(name, MODEL, ())
             case m.EpochFenced(epoch):
                 self.roster.barrier.on_fenced(name, epoch)
             case p.RankExited(rank, incarnation):

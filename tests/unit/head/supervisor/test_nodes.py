@@ -14,6 +14,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from elastic_daemon import __version__
+from elastic_daemon.checkpoint.identity import ModelIdentity
 from elastic_daemon.cluster.agent import export_pages
 from elastic_daemon.cluster.compatibility import node_protocol
 from elastic_daemon.controller import protocol as p
@@ -48,7 +49,7 @@ from watchdog.heartbeat.writer import HeartbeatWriter, page_path
 BUNDLED = ROOT / "elastic_daemon" / "models" / "tiny_moe"
 MODEL_INFO = ModelInfo("tiny-moe", 16, 8)
 CONFIGURE = Configure((), 4, 4, 1, Device.CPU, 1)
-REQUIREMENTS = JoinRequirements("life", "config", MODEL_INFO, "files")
+REQUIREMENTS = JoinRequirements("life", "config", MODEL_INFO)
 
 
 class FakeAgent(AgentPeer):
@@ -101,7 +102,7 @@ class Harness:
     def join(self, agent: FakeAgent, requirements: JoinRequirements = REQUIREMENTS) -> FakeAgent:
         self.accept_joins(requirements)
         self.agents.on_connect(agent)
-        self.agents.on_message(agent, m.AgentReady(MODEL_INFO, "files", ()))
+        self.agents.on_message(agent, m.AgentReady(MODEL_INFO, ()))
         return agent
 
     def start_rank(self, *gpus: str, identity: p.Identity = (2, 7)) -> None:
@@ -413,8 +414,8 @@ async def test_failover_waits_longer_for_essential_nodes(
 @pytest.mark.parametrize(
     ("report", "keyword"),
     [
-        (m.AgentReady(MODEL_INFO, "other files", ()), "model"),
-        (m.AgentReady(ModelInfo("tiny-moe", 16, 9), "files", ()), "model"),
+        (m.AgentReady(replace(MODEL_INFO, identity=ModelIdentity("other files")), ()), "model"),
+        (m.AgentReady(ModelInfo("tiny-moe", 16, 9), ()), "model"),
         (m.AgentFailed("no such model"), "no such model"),
     ],
 )
@@ -435,7 +436,7 @@ async def test_rejection_names_the_differing_config(harness):
     agent = FakeAgent()
     harness.accept_joins(replace(REQUIREMENTS, model=model_info("8192")))
     harness.agents.on_connect(agent)
-    harness.agents.on_message(agent, m.AgentReady(model_info("2048"), "files", ()))
+    harness.agents.on_message(agent, m.AgentReady(model_info("2048"), ()))
     reason = agent.sent[-1].reason
     assert "--max-num-batched-tokens" in reason and "--dtype" not in reason and numbers_in(reason) == [2048, 8192]
     assert not harness.roster.worker_gpus
@@ -462,7 +463,7 @@ async def test_workers_must_match_each_other_where_the_head_has_no_value(harness
     for agent, batch_size in zip(agents, ("256", "1024", "256"), strict=True):
         harness.agents.on_connect(agent)
         model_info = replace(MODEL_INFO, required_config=(("max_num_seqs", batch_size),))
-        harness.agents.on_message(agent, m.AgentReady(model_info, "files", ()))
+        harness.agents.on_message(agent, m.AgentReady(model_info, ()))
     assert [isinstance(agent.sent[-1], m.JoinRejected) for agent in agents] == [True, False, True]
 
 
@@ -515,7 +516,7 @@ async def test_ranks_that_a_new_head_does_not_adopt(harness: Harness, new_head: 
 
 def at_commit(commit: str) -> JoinRequirements:
     settings = SettingsSources(TWO_NODES, environ={}).load().settings
-    return make_join_terms(settings, replace(MODEL_INFO, commit=commit), f"acme/moe {commit}")[0]
+    return make_join_terms(settings, replace(MODEL_INFO, commit=commit))[0]
 
 
 def commits_sent(agent: FakeAgent) -> list[str]:
@@ -533,7 +534,7 @@ async def test_new_head_takes_the_commit_of_running_ranks(harness: Harness, new_
 
     new_head.change_commit(*terms(served))
     for reported in (newer, served):
-        new_head.on_message(fresh, m.AgentReady(reported.model, reported.model_digest, ()))
+        new_head.on_message(fresh, m.AgentReady(reported.model, ()))
     assert (await new_head.adopt_ranks(min_ranks=1, start_timeout_s=0.0)).ranks == {(0, 5): "b"}
     assert list(map(commits_sent, (spare, running, fresh))) == [["served"], ["served"], ["newer", "served"]]
     assert is_adopted(running) and is_adopted(spare)

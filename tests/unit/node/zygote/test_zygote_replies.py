@@ -3,23 +3,21 @@
 import errno
 import os
 import socket
-from unittest.mock import Mock, PropertyMock
+from unittest.mock import Mock
 
 import pytest
 
 from elastic_daemon.errors import StartError
-from elastic_daemon.node.zygote.model import ConfiguredModel
 from elastic_daemon.node.zygote.process import Zygote
 from elastic_daemon.settings.schema import Device
-from elastic_daemon.vllm_compat.checkpoint.identity import identify_checkpoint
 from elastic_daemon.wire.codec import Decoder, encode
-from elastic_daemon.wire.zygote_messages import Configure, FromZygote, GetModelDigest, ModelDigest, ZygoteError
+from elastic_daemon.wire.zygote_messages import Configure, FromZygote, Reap, Reaped, ZygoteError
 
 
-def get_replies(zygote, count, request=None):
+def get_replies(zygote, count, request):
     client_end, zygote._connection = socket.socketpair()
     with client_end, client_end.makefile("rb") as lines:
-        client_end.sendall(encode(request or GetModelDigest()) * count)
+        client_end.sendall(encode(request) * count)
         client_end.shutdown(socket.SHUT_WR)
         with zygote._connection:
             zygote.run()
@@ -28,24 +26,11 @@ def get_replies(zygote, count, request=None):
 
 def test_os_error_fails_only_one_request():
     zygote = Zygote(None)
-    zygote._model = Mock()
-    outcomes = [OSError(errno.EIO, "Input/output error"), MemoryError(), "digest"]
-    type(zygote._model).digest = PropertyMock(side_effect=outcomes)
-    first, second, third = get_replies(zygote, 3)
+    zygote._server.reap = Mock(side_effect=[OSError(errno.EIO, "Input/output error"), MemoryError(), Reaped("0")])
+    first, second, third = get_replies(zygote, 3, Reap(1))
     assert first == ZygoteError("OSError: [Errno 5] Input/output error", StartError.exit_code)
     assert isinstance(second, ZygoteError)
-    assert third == ModelDigest("digest")
-
-
-def test_model_digest_is_cached_for_next_supervisor(tmp_path):
-    (model := tmp_path / "model").mkdir()
-    (model / "config.json").write_text("{}")
-    zygote = Zygote(None)
-    zygote._model = ConfiguredModel(Mock(s3_commit=""), identify_checkpoint(str(model)), Mock(), Mock(), "", False, {})
-    [served] = get_replies(zygote, 1)
-    assert isinstance(served, ModelDigest)
-    model.rename(tmp_path / "away")
-    assert get_replies(zygote, 1) == [served]
+    assert third == Reaped("0")
 
 
 def configure(body, *arguments):
@@ -70,7 +55,7 @@ def configure(body, *arguments):
 )
 def test_hf_token_flag_sets_environment(monkeypatch, flags, token):
     monkeypatch.setenv("HF_TOKEN", "before")
-    assert configure(lambda _: ModelDigest(os.environ["HF_TOKEN"]), *flags.split()) == ModelDigest(token)
+    assert configure(lambda _: Reaped(os.environ["HF_TOKEN"]), *flags.split()) == Reaped(token)
 
 
 @pytest.mark.parametrize(

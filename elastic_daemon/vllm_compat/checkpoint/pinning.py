@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from elastic_daemon.checkpoint.file_identity import (
+from elastic_daemon.checkpoint.identity import (
     METADATA_FILES,
     WEIGHT_FILES,
     FileIdentities,
@@ -21,7 +21,7 @@ from elastic_daemon.checkpoint.file_identity import (
     identify_files,
     matches_any,
 )
-from elastic_daemon.errors import StartError
+from elastic_daemon.errors import ConfigError, StartError
 
 
 class CheckpointChangedError(StartError):
@@ -50,7 +50,8 @@ class CheckpointIdentity:
                 f"the checkpoint in {self.directory} is not the one that this daemon serves: it now links to "
                 f"{current.directory}; restore it, or restart the daemon to serve the new one"
             )
-        expected = {name: file for name, file in self.files.items() if matches_any(name, patterns)}
+        skipped = () if WEIGHT_FILES in patterns else (WEIGHT_FILES,)
+        expected = {name: file for name, file in self.files.items() if not matches_any(name, skipped)}
         if mismatch := describe_mismatch(self.directory, expected, current.files):
             raise CheckpointChangedError(mismatch)
 
@@ -75,6 +76,15 @@ def identify_from_args(arguments: Sequence[str]) -> CheckpointIdentity | None:
         elif flag.startswith("--model="):
             model = flag.removeprefix("--model=")
     return identify_checkpoint(model) if os.path.isdir(model) else None
+
+
+def check_revision(args: Namespace) -> None:
+    """Raise ConfigError if `--revision` names another version than a local directory has. vLLM would ignore it."""
+    if args.revision not in (None, "", "main") and os.path.isdir(args.model):
+        directory = Path(args.model).resolve()
+        ref = directory.parent.parent / "refs" / args.revision  # in the Hugging Face cache
+        if not directory.name.startswith(ref.read_text() if ref.is_file() else args.revision):
+            raise ConfigError(f"--revision {args.revision}: {args.model} is a directory, which has one version")
 
 
 def set_revision(args: Namespace, commit: str) -> None:

@@ -1,0 +1,54 @@
+"""What the gateway notices when daemons change their names, versions or trust."""
+
+import pytest
+
+from elastic_daemon.gateway.decisions.dispatcher import Dispatcher, Timeouts
+from elastic_daemon.gateway.decisions.model_names import REMEMBERED_S
+from elastic_daemon.gateway.decisions.protocol import Demand, Fail, Kind, Request
+from elastic_daemon.wire.tunnel import ServerState, ServerStatus
+
+
+def poll(dispatcher, url, adapters=(), **fields):
+    status = ServerStatus(ServerState.READY, "w", True, {"base": "", **dict(adapters)}, **fields)
+    dispatcher.on_poll(dispatcher.daemons[url], dispatcher.begin_poll(), status, True)
+    dispatcher.names.update(dispatcher.daemons.values(), dispatcher.now)
+    return dispatcher.names
+
+
+@pytest.fixture
+def dispatcher():
+    (dispatcher := Dispatcher(Timeouts(500, 900))).set_daemons({"old": 1, "new": 1})
+    poll(dispatcher, "old", {"sql": "v1"})
+    return dispatcher
+
+
+@pytest.mark.parametrize("weights", [{"old": 0, "new": 1}, {"new": 1}])
+def test_a_name_that_a_rollout_drops_is_reported_until_it_is_back_or_forgotten(dispatcher, weights):
+    assert not poll(dispatcher, "new").warning
+    dispatcher.set_daemons(weights)
+    assert poll(dispatcher, "new").warning.endswith(" sql")
+    assert not poll(dispatcher, "new", {"sql": "v2"}).warning
+    assert list(poll(dispatcher, "new").dropped) == ["sql"]  # it has restarted without the adapter
+    dispatcher.tick(REMEMBERED_S)
+    assert not poll(dispatcher, "new").warning
+
+
+def test_two_versions_are_reported_and_an_unload_is_not(dispatcher):
+    assert poll(dispatcher, "new", {"sql": "v2"}).adapter_versions == {"sql": 2}
+    assert dispatcher.names.warning.endswith(" sql")
+    for url, digest in (("old", "v1"), ("new", "v2")):
+        assert not poll(dispatcher, url, retired=frozenset({("sql", digest)})).warning
+
+
+@pytest.mark.parametrize(("since", "is_ended"), [(5, True), (50, False)])
+def test_corruption_ends_a_stream_that_has_left_with_distrusted_tokens(dispatcher, since, is_ended):
+    dispatcher.on_arrived(request := Request(Demand(Kind.GENERATION, "base")))
+    dispatcher.on_accepted(request, "w")
+    dispatcher.tick(10)
+    dispatcher.on_output(request, has_begun=True)
+    poll(dispatcher, "new")
+    dispatcher.on_broken(request)
+    assert request.attempt.daemon.url == "new"
+    dispatcher.tick(100)
+    poll(dispatcher, "old", corruption=(1, 7000 + since), sent_at=7100)
+    assert any(isinstance(action, Fail) for action in dispatcher.take_actions()) == is_ended
