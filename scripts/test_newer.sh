@@ -12,6 +12,7 @@ if [[ "$inputs" != "$(cat "$directory/inputs.txt" 2>/dev/null)" ]]; then
   bash scripts/newer_vllm.sh "$directory" >/dev/null
   printf '%s\n' "$inputs" >"$directory/inputs.txt"
 fi
+if [[ "${1:-}" == --prepare ]]; then exit; fi
 
 status=0
 .venv/bin/python scripts/vllm_symbols.py "$directory/vllm" || status=1

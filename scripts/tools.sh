@@ -3,8 +3,8 @@
 # micromamba for Helm and SeaweedFS, unless all are present. Exits with status 1 if any of them is still missing.
 set -uo pipefail
 
-PROGRAMS=(systemd-analyze chromium chromedriver zsh fish curl jq openssl watch ip dbus-daemon)
-PACKAGES=(systemd chromium chromium-driver zsh fish curl jq openssl procps iproute2 dbus)
+PROGRAMS=(systemd-analyze chromium chromedriver zsh fish curl jq openssl watch ip nft dbus-daemon)
+PACKAGES=(systemd chromium chromium-driver zsh fish curl jq openssl procps iproute2 nftables dbus)
 TIMEOUT_S=300
 
 missing() {

@@ -8,6 +8,7 @@ damaged, so any alarm of the integrity checks fails the run. A failure prints th
 
 import argparse
 import asyncio
+import contextlib
 import json
 import os
 import random
@@ -52,6 +53,7 @@ from bench.lib.request_kinds import (
     merge_chunks,
     responses_match,
 )
+from bench.lib.worker_nodes import WorkerNode, start_workers
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.errors import ElasticError
 
@@ -98,6 +100,7 @@ class ChaosReport(Report):
     minutes: float = 10.0
     destructive: bool = False  # destructive faults are enabled, so requests may be lost
     gateway: bool = False  # clients connect through a gateway, and servers are killed
+    links: bool = False  # ranks run on worker nodes, whose links break
     gateway_moves: int = 0
     autoscale: bool = False
     autoscale_decisions: int = 0
@@ -216,6 +219,7 @@ async def run_chaos(
     daemon: DaemonHandle,
     url: str,
     rollouts: Rollouts | None = None,
+    nodes: Sequence[WorkerNode] = (),
 ) -> None:
     feed = EventFeed(daemon)
     async with SdkClients(url) as clients, feed.subscribe():
@@ -230,10 +234,12 @@ async def run_chaos(
             report.faults,
             report.destructive or report.gateway,
         )
-        faults.autoscale = report.autoscale
+        faults.autoscale, faults.nodes = report.autoscale, nodes
         load = ChaosClients(clients, reference, report)
         pool = PoolFaultInjector(daemon, random.Random(f"{report.seed} pool"), report.faults, report.moved_tokens)
-        work = [faults.run(deadline), pool.run(deadline), *(load.run(index, deadline) for index in range(num_clients))]
+        work = [faults.run(deadline), *(load.run(index, deadline) for index in range(num_clients))]
+        if not nodes:
+            work.append(pool.run(deadline))
         rng = random.Random(f"{report.seed} destructive")
         if rollouts is not None:
             work.append(rollouts.run(deadline))
@@ -256,7 +262,7 @@ async def run_chaos(
         alarms = [event for event in feed.since(0) if event["event"] in INTEGRITY_ALARMS]  # a full disk loses log lines
         report.problems += [f"a false alarm: {json.dumps(event)[:MAX_EVENT_CHARS]}" for event in alarms]
         report.autoscale_decisions = sum(event["event"] == "autoscale_decided" for event in feed.since(0))
-        report.kv_pool_dir = str(find_pool(daemon))
+        report.kv_pool_dir = None if nodes else str(find_pool(daemon))
         if report.destructive or report.gateway:
             await _check_final_state(daemon, clients, reference, report)
 
@@ -287,12 +293,14 @@ async def _watch_exclusions(feed: EventFeed, faults: FaultInjector, report: Chao
 
 async def run_and_stop(report: ChaosReport, num_clients: int, kinds: Sequence[RequestKind], flags: list[str]) -> None:
     name = f"{report.minutes:g} minutes with seed {report.seed}"
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        nodes, head_flags = stack.enter_context(start_workers(RANKS)) if report.links else ([], [])
+        flags = [*flags, *head_flags]
         key = write_key(Path(directory, "gateway-key"), secrets.token_hex())
 
         async def run(daemon: DaemonHandle) -> None:
             if not report.gateway:
-                return await run_chaos(report, num_clients, kinds, daemon, daemon.url)
+                return await run_chaos(report, num_clients, kinds, daemon, daemon.url, nodes=nodes)
             (upstreams := Path(directory, "upstreams")).touch()
             with GatewayProcess(key, daemon.url, "--upstreams", str(upstreams)) as gateway:
                 rng, keyed = random.Random(f"{report.seed} rollouts"), [*flags, "--gateway-key", str(key)]
@@ -316,6 +324,7 @@ def make_parser() -> argparse.ArgumentParser:
     faults = parser.add_mutually_exclusive_group()
     gateway_help = "connect through a gateway, kill servers and the supervisor, and roll a second daemon in and out"
     faults.add_argument("--gateway", action="store_true", help=gateway_help)
+    faults.add_argument("--links", action="store_true", help="break the links of worker nodes instead; needs root")
     faults.add_argument(
         "--destructive",
         action="store_true",
@@ -337,6 +346,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         minutes=args.minutes,
         destructive=args.destructive,
         gateway=args.gateway,
+        links=args.links,
         autoscale=args.autoscale,
     )
     kinds = [

@@ -17,18 +17,21 @@ from tenacity import retry, retry_if_exception_type, stop_after_delay, wait_fixe
 from bench.chaos.operations import is_internal_error
 from bench.lib.cli import log_progress
 from bench.lib.deployment import find_process, get_master_pid, request_scale
-from bench.lib.noise import hog_cpu, stall_process
+from bench.lib.link_faults import LinkFault, break_links
+from bench.lib.noise import hog_cpu, stall_process, throttle_process
 from bench.lib.process_stats import descendants
+from bench.lib.worker_nodes import WorkerNode
 from elastic_daemon.cli.drill.daemon import DaemonHandle, RankProcesses
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
 from elastic_daemon.node.processes.startup import CRASH_SIGNALS
-from watchdog.simulator import Simulator
+from watchdog.simulator import Simulator, Throttle
 
 HANG_FAULT_ENV = {"ELASTIC_FAULT_HANG": '{"rank": null}'}
 """Makes the daemon's ranks hang when they receive SIGUSR2."""
 INTERVAL_RANGE_S = (1.0, 6.0)
 GPU_REPLACEMENT_RANGE_S = (2.0, 8.0)
 DISK_FULL_RANGE_S = (1.0, 4.0)
+PARTIAL_FAULT_RANGE_S = (0.5, 25.0)
 OPERATION_TIMEOUT_S = 60.0
 EXPECTED_EXCLUSION_S = 30.0
 """How long after a fault the exclusion of its rank is expected."""
@@ -45,6 +48,8 @@ class Fault(StrEnum):
     STOP = "rank stopped"
     HANG = "rank hangs in a call"
     STALL = "rank stalled"
+    SLOW = "rank slow on a throttled GPU"
+    LINKS = "node's network half works"
     CPU_HOG = "competing process"
     GPU = "GPU lost and replaced"
     SCALE = "number of ranks changed"
@@ -59,13 +64,17 @@ WEIGHTS = {
     Fault.STOP: 2,
     Fault.HANG: 3,
     Fault.STALL: 3,
+    Fault.SLOW: 1,
     Fault.CPU_HOG: 1,
     Fault.GPU: 2,
     Fault.SCALE: 3,
     Fault.DISK: 2,
     Fault.SUPERVISOR: 2,
 }
-RANKS_LOST = {Fault.KILL: 1, Fault.KILL_TWO: 2, Fault.CRASH: 1, Fault.STOP: 1, Fault.HANG: 1, Fault.GPU: 1}
+WEIGHTS_WITH_NODES = {Fault.LINKS: 8, Fault.CPU_HOG: 1, Fault.SCALE: 1, Fault.SUPERVISOR: 1}
+"""The processes and GPUs of worker nodes are out of reach."""
+RANKS_LOST = dict.fromkeys((Fault.KILL, Fault.CRASH, Fault.STOP, Fault.HANG, Fault.GPU, Fault.SLOW, Fault.LINKS), 1)
+RANKS_LOST[Fault.KILL_TWO] = 2
 
 
 @dataclass
@@ -79,6 +88,7 @@ class FaultInjector:
     counts: dict[str, int]
     destructive: bool = False  # destructive faults are injected at the same time
     autoscale: bool = False  # resume it after each manual scale
+    nodes: Sequence[WorkerNode] = ()
     exclusion_expected_until: dict[int, float] = field(default_factory=dict)  # by rank
     errors: list[str] = field(default_factory=list)  # operations with an unacceptable response
 
@@ -90,6 +100,8 @@ class FaultInjector:
             Fault.STOP: lambda rows: self._send_signal(rows[:1], signal.SIGSTOP),
             Fault.HANG: lambda rows: self._send_signal(rows[:1], signal.SIGUSR2),
             Fault.STALL: lambda rows: stall_process(self._pick(rows[0]["pids"])),
+            Fault.SLOW: lambda rows: self._slow_down(rows[0]),
+            Fault.LINKS: lambda rows: self._break_links(rows[0]),
             Fault.CPU_HOG: lambda _: hog_cpu(self.rng.uniform(2, 5)),
             Fault.GPU: lambda rows: self._lose_gpu(rows[0]),
             Fault.SCALE: lambda _: self._scale(),
@@ -99,7 +111,8 @@ class FaultInjector:
         victim_gone = (ElasticError, ProcessLookupError) if self.destructive else (DaemonUnreachable, ConfigError)
         while time.monotonic() < deadline:
             await asyncio.sleep(self.rng.uniform(*INTERVAL_RANGE_S))
-            fault = self.rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
+            weights = WEIGHTS_WITH_NODES if self.nodes else WEIGHTS
+            fault = self.rng.choices(list(weights), list(weights.values()))[0]
             with contextlib.suppress(*victim_gone):  # such a fault is not counted
                 health = await self.daemon.health()
                 rows = [row for row in health["ranks"] if row["state"] in ("active", "suspect") and row["pids"]]
@@ -131,6 +144,26 @@ class FaultInjector:
             simulator.lose(gpu, listed=self.rng.random() < 0.5)
             await asyncio.sleep(self.rng.uniform(*GPU_REPLACEMENT_RANGE_S))
             simulator.replace(gpu)
+
+    async def _slow_down(self, row: dict[str, Any]) -> None:
+        with Simulator.open(self.daemon.control.runtime_dir) as simulator:
+            simulator.throttle(row["gpu"], Throttle.HW_SLOWDOWN)
+            async with throttle_process(row["pids"][0], 0.009, 0.001):
+                await self._let_fault_last(row["rank"])
+            simulator.throttle(row["gpu"], Throttle.NONE)
+
+    async def _break_links(self, row: dict[str, Any]) -> None:
+        """Of a single broken link, either end may leave, so that fault is left out."""
+        (node,) = (node for node in self.nodes if node.name == row["host"])
+        log_progress(f"    it {(fault := self.rng.choice(sorted(set(LinkFault) - {LinkFault.ONE_PEER})))}")
+        break_links(fault, node, self.nodes)
+        await self._let_fault_last(row["rank"])
+        node.pass_all()
+
+    async def _let_fault_last(self, rank: int) -> None:
+        seconds = self.rng.uniform(*PARTIAL_FAULT_RANGE_S)
+        self.exclusion_expected_until[rank] = time.monotonic() + seconds + EXPECTED_EXCLUSION_S
+        await asyncio.sleep(seconds)
 
     async def _scale(self) -> None:
         """Scale down by one rank and back up."""

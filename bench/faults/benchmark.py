@@ -3,11 +3,11 @@
 import argparse
 from collections.abc import Sequence
 
-from bench.faults import detection, elasticity, kv_pool, rejoin, restart, soak, straggler
+from bench.faults import detection, elasticity, kv_pool, partial, rejoin, restart, soak, straggler
 from bench.lib.cli import add_json, make_base_parser
 from bench.lib.report import run_benchmark
 
-SCENARIOS = (detection, elasticity, kv_pool, rejoin, restart, soak, straggler)
+SCENARIOS = (detection, elasticity, kv_pool, partial, rejoin, restart, soak, straggler)
 """Each has `add_arguments(parser)`, and `prepare(args)`, which returns a report and the coroutine that fills it."""
 
 

@@ -9,10 +9,8 @@ import argparse
 import asyncio
 import contextlib
 import os
-import signal
-import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,6 +20,7 @@ from rich.table import Table
 
 from bench.lib.cli import add_count, log_progress
 from bench.lib.deployment import POLL_INTERVAL_S, run_reference, run_with_daemon, under_load
+from bench.lib.noise import throttle_process
 from bench.lib.report import Report, Scenario, percentile_table
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from watchdog.errors import NotRunning
@@ -30,7 +29,7 @@ from watchdog.status import read_status
 RANKS = max(2, min(4, os.cpu_count() or 2))
 STREAMS, TOKENS = 8, 120
 SLOWDOWN = 3
-PERIOD_S = 0.01
+RUNNING_S = 0.01 / SLOWDOWN
 DETECTION_TIMEOUT_S = 40.0
 """The timeout for reporting a straggler, and for clearing it."""
 
@@ -60,28 +59,6 @@ class StragglerReport(Report):
         times = [trial.named_s for trial in self.trials if trial.named_s is not None]
         table = percentile_table(f"{RANKS} ranks, one {SLOWDOWN} times slower", {"until it is reported": times}, "s")
         return [table, f"{len(times)} of {len(self.trials)} slow ranks reported, {len(self.excluded)} excluded"]
-
-
-@contextlib.asynccontextmanager
-async def throttle_process(pid: int) -> AsyncIterator[None]:
-    """Let the process run for only 1 / SLOWDOWN of the time."""
-    done = threading.Event()
-
-    def throttle() -> None:
-        with contextlib.suppress(ProcessLookupError):
-            while not done.is_set():
-                os.kill(pid, signal.SIGSTOP)
-                done.wait(PERIOD_S * (SLOWDOWN - 1) / SLOWDOWN)
-                os.kill(pid, signal.SIGCONT)
-                done.wait(PERIOD_S / SLOWDOWN)
-
-    thread = threading.Thread(target=throttle)
-    thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        thread.join()
 
 
 async def run_straggler_trial(
@@ -122,7 +99,8 @@ async def run_trials(report: StragglerReport, trials: int, daemon: DaemonHandle)
         for rank in (trial % RANKS for trial in range(trials)):
             rows = (await deployment.wait_for_watchdog(all_healthy=True))["ranks"]
             (pid,) = (row["pids"][0] for row in rows if row["rank"] == rank)
-            report.trials.append(await run_straggler_trial(daemon.control.runtime_dir, rank, throttle_process(pid)))
+            slowdown = throttle_process(pid, (SLOWDOWN - 1) * RUNNING_S, RUNNING_S)
+            report.trials.append(await run_straggler_trial(daemon.control.runtime_dir, rank, slowdown))
             log_progress(f"  {report.trials[-1]}")
         report.excluded = [event["rank"] for event in deployment.feed.since(0) if event["event"] == "rank_excluded"]
 

@@ -6,8 +6,9 @@ import os
 import random
 import signal
 import sys
+import threading
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -108,6 +109,28 @@ async def stall_process(pid: int) -> float:
         linux.pidfd_send_signal(pidfd, signal.SIGSTOP)
         await asyncio.sleep(STALL_S)
     return time.monotonic() - started
+
+
+@contextlib.asynccontextmanager
+async def throttle_process(pid: int, stopped_s: float, running_s: float) -> AsyncIterator[None]:
+    """Keep stopping and continuing a process. Unlike the noise, this makes it a straggler."""
+    done = threading.Event()
+
+    def throttle() -> None:
+        with contextlib.suppress(ProcessLookupError):
+            while not done.is_set():
+                os.kill(pid, signal.SIGSTOP)
+                done.wait(stopped_s)
+                os.kill(pid, signal.SIGCONT)
+                done.wait(running_s)
+
+    thread = threading.Thread(target=throttle)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
 
 
 async def hog_cpu(seconds: float) -> None:

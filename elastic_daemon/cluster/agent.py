@@ -6,7 +6,6 @@ Its ranks outlive the head, so that the next one can adopt them.
 import asyncio
 import base64
 import contextlib
-import math
 import shutil
 import time
 from collections.abc import Mapping
@@ -25,6 +24,7 @@ from elastic_daemon.controller.nodes.head_failover import ReplicatedState
 from elastic_daemon.controller.protocol import Identity
 from elastic_daemon.errors import ConfigError, ElasticError, StartError
 from elastic_daemon.node.kv_pool.directory import PoolDirectory
+from elastic_daemon.node.network import get_interface_address
 from elastic_daemon.node.node import Node, NodeConfig
 from elastic_daemon.node.processes.launcher import ZygoteProcess, become_subreaper, reap_orphans
 from elastic_daemon.node.runtime.directory import RuntimeDir
@@ -78,7 +78,7 @@ class AgentConfig:
         # The quarantine of real GPUs must survive a reboot, so they use the watchdog's default state directory.
         simulated = () if self.device is Device.CUDA else ("--state-dir", str(runtime_dir / "state"), "--simulated")
         options = *simulated, *self.watchdog_flags
-        return NodeConfig(self.device, WatchdogMode.SPAWN, options)
+        return NodeConfig(self.device, WatchdogMode.SPAWN, options, address=get_interface_address(self.interface))
 
 
 class Agent:
@@ -98,7 +98,7 @@ class Agent:
         self._runtime = runtime
         fence = runtime.initialize()
         self._proxy = proxy
-        self._head = HeadMonitor(proxy, self._kill_cut_off)
+        self._head = HeadMonitor(proxy, self._reconnect)
         self._clients = clients
         self._tasks = BackgroundTasks(self.on_error)
         self._events = EventLog()
@@ -270,11 +270,8 @@ class Agent:
             self._log_unreachable(self._proxy.last_error)
         if silent_s > HEAD_LOST_AFTER_S:
             self._drain_deadline = 0.0
-        if self._config.once:  # no other head will adopt the ranks
-            for pid in self._proxy.pop_cut_off(before=math.inf):
-                self._kill_cut_off(pid)
-            if silent_s > EXIT_AFTER_S:
-                self._stop(0, f"the head node has not responded for {EXIT_AFTER_S:g} s")
+        if self._config.once and silent_s > EXIT_AFTER_S:  # no other head will adopt the ranks
+            self._stop(0, f"the head node has not responded for {EXIT_AFTER_S:g} s")
         timeout_s = max(HEAD_LOST_AFTER_S if self._config.once else self._head_timeout_s, SILENT_AFTER_S)
         if silent_s > timeout_s and self._node.ranks.pids:
             log.warning("ranks_stopped", reason=f"the head node has not responded for {timeout_s:g} s")
@@ -297,8 +294,10 @@ class Agent:
         store = self._proxy.store_port, self._proxy.store_host
         state = "" if self._state is None or self._config.once else encode(self._state).decode()
         name, version, gpus = self._config.name, self._config.version, self._node.gpus or ()
+        pids = {pid for rank in ranks for pid in rank.pids}
+        links = not pids.isdisjoint(self._proxy.cut_off), self._node.probe_address
         return m.AgentHello(
-            name, version, gpus, ranks, self._daemon_id, *store, node_protocol(), state, self._config.once
+            name, version, gpus, ranks, self._daemon_id, *store, node_protocol(), state, self._config.once, *links
         )
 
     async def _on_message(self, message: m.ToAgent) -> None:
@@ -306,6 +305,8 @@ class Agent:
             case m.JoinConfig():
                 self._has_join_config, self._verdicts_resent = True, False
                 self._log_unreachable(None)
+                if message.has_returned:
+                    self._proxy.reconnect_ranks()
                 own_timeout_s = self._config.head_timeout_s
                 self._head_timeout_s = message.head_timeout_s if own_timeout_s is None else own_timeout_s
                 self._tasks.spawn(self._join(message))  # in the background, so that fences do not wait for the model
@@ -392,13 +393,15 @@ class Agent:
 
     # Periodic checks
 
-    def _kill_cut_off(self, pid: int) -> None:
-        """Kill a rank whose requests or outputs may have been lost. A restart is better than a request that hangs."""
-        for (rank, incarnation), pids in self._node.ranks.pids.items():
-            if pid in pids:
-                hint = "if this node stays joined, check the firewalls and the MTU on the path to the head node"
-                log.warning("rank_cut_off", rank=rank, incarnation=incarnation, hint=hint)
-                self._node.ranks.kill((rank, incarnation), dump_stacks=False)
+    def _reconnect(self) -> None:
+        """Make the head take this node's ranks out of the group and back in, unless none of them has lost a message."""
+        pids = {pid for pids in self._node.ranks.pids.values() for pid in pids}
+        self._proxy.cut_off = {pid: at for pid, at in self._proxy.cut_off.items() if pid in pids}
+        if self._joined and (self._proxy.cut_off or self._proxy.unacked_s):
+            hint = "if this repeats, check the firewalls and the MTU on the path to the head node"
+            log.warning("rank_cut_off", ranks=sorted(rank for rank, _ in self._node.ranks.pids), hint=hint)
+            self._joined = False
+            self._proxy.break_connections()
 
     async def _heartbeat_loop(self) -> None:
         while not self._exit_code.done():

@@ -10,6 +10,7 @@ import structlog
 
 from elastic_daemon.cluster.rank_proxy import RankProxy
 from elastic_daemon.controller.nodes.head_failover import HEAD_CHECK_INTERVAL_S, Follower
+from elastic_daemon.controller.nodes.timeouts import NODE_TIMEOUT_S
 
 log = structlog.get_logger(__name__)
 
@@ -21,11 +22,11 @@ SLOW_SEARCH_INTERVAL_S: Final = 1.0
 
 
 class HeadMonitor:
-    """Points `proxy` at the head to follow, and calls `kill_cut_off` with the pid of a rank that has lost messages."""
+    """Points `proxy` at the head to follow, and calls `reconnect` if that head outlives a broken connection."""
 
-    def __init__(self, proxy: RankProxy, kill_cut_off: Callable[[int], None]) -> None:
+    def __init__(self, proxy: RankProxy, reconnect: Callable[[], None]) -> None:
         self._proxy = proxy
-        self._kill_cut_off = kill_cut_off
+        self._reconnect = reconnect
         self._follower = Follower()
         self._last_contact_at = time.monotonic()
         self._connected = False
@@ -46,7 +47,7 @@ class HeadMonitor:
 
     @property
     def _interval_s(self) -> float:
-        if self._responds and not self._proxy.cut_off:
+        if self._responds and not self._proxy.cut_off and not self._proxy.unacked_s:
             return HEAD_CHECK_INTERVAL_S if self._follower.head and self._follower.head.lease else math.inf
         return SEARCH_INTERVAL_S if self.silent_s < SLOW_SEARCH_AFTER_S else SLOW_SEARCH_INTERVAL_S
 
@@ -70,7 +71,8 @@ class HeadMonitor:
             self._proxy.follow(head.id, address)
         elif self._follower.head is not None and head.id == self._follower.head.id:
             self._proxy.follow(head.id, address)
-            # The head outlived the broken link, so its ledger still counts on the lost messages. The margin covers a
-            # head whose processes are being killed one by one.
-            for pid in self._proxy.pop_cut_off(before=started_at - SEARCH_INTERVAL_S):
-                self._kill_cut_off(pid)
+            # The margin covers a head whose processes are being killed one by one. After an outage, TCP's backoff
+            # would wait for up to as long again.
+            is_cut_off = any(at < started_at - SEARCH_INTERVAL_S for at in self._proxy.cut_off.values())
+            if is_cut_off or self._proxy.unacked_s > NODE_TIMEOUT_S:
+                self._reconnect()

@@ -122,7 +122,8 @@ async def connect_to_head(
 class RankProxy:
     """Relays local connections to one head. Those of ranks wait for `admit_ranks`.
 
-    A rank whose ZMQ connection broke may have lost messages. It is `cut_off` from that head's front end for good.
+    A rank whose ZMQ connection broke may have lost messages. It is `cut_off` from that front end until the head
+    knows of it.
     """
 
     def __init__(self, address: HeadAddress, context: ssl.SSLContext) -> None:
@@ -136,6 +137,8 @@ class RankProxy:
         self._waiting: set[asyncio.Task[None]] = set()  # those that wait for a head
         self._relaying: set[asyncio.Task[Any]] = set()  # those that are not held
         self._control_socket: socket.socket | None = None
+        self._agent_task: asyncio.Task[Any] | None = None
+        self._generation = 0  # of the connections whose loss counts
         self.store_host, self.store_port = "", 0
         self.last_error: str | None = None  # of the last attempt to reach the head node
 
@@ -175,10 +178,8 @@ class RankProxy:
         self._head_address = HeadAddress(address, self._address.port)
         self._head_found.set()
         if previous not in ("", head_id):
-            self._ranks_admitted.clear()
-            self.cut_off.clear()  # the new front end has an empty ledger
-            for task in self._relaying:
-                task.cancel()
+            self.break_connections()
+            self._forgive()  # the new front end has an empty ledger
 
     def admit_ranks(self, head_id: str) -> None:
         """Call this once all running ranks belong to `head_id`, or it could mistake others for its own."""
@@ -190,11 +191,20 @@ class RankProxy:
         for task in self._waiting:
             task.cancel()
 
-    def pop_cut_off(self, before: float) -> list[int]:
-        """Return the pids of the ranks that were cut off before this time. The caller must kill them."""
-        pids = [pid for pid, at in self.cut_off.items() if at < before]
-        self.cut_off = {pid: at for pid, at in self.cut_off.items() if at >= before}
-        return pids
+    def break_connections(self) -> None:
+        """Close all connections to the head. Ranks then wait for `admit_ranks`."""
+        self._ranks_admitted.clear()
+        for task in self._relaying:
+            task.cancel()
+
+    def reconnect_ranks(self) -> None:
+        """Give all ranks new connections, on which they introduce themselves again."""
+        self._forgive()
+        for task in self._relaying - {self._agent_task}:
+            task.cancel()
+
+    def _forgive(self) -> None:
+        self.cut_off, self._generation = {}, self._generation + 1
 
     async def close(self) -> None:
         """Close all connections without an end-of-stream frame, so that the other side sees them as broken."""
@@ -236,14 +246,17 @@ class RankProxy:
                 await self._relay_to_head(endpoint, local, pid, is_agent)
 
     async def _relay_to_head(self, endpoint: Endpoint, local: StreamPair, pid: int, is_agent: bool) -> None:
-        head_id = self._head_id
+        generation, is_intact = self._generation, False
         try:
-            remote = await connect_to_head(self._head_address, self._context, endpoint, head_id)
+            remote = await connect_to_head(self._head_address, self._context, endpoint, self._head_id)
         except OSError as error:
             self.last_error = f"{self._address}: {error.strerror or error}"
             return
         self.last_error = None
         if is_agent:
-            self._control_socket = remote.writer.get_extra_info("socket")
-        if not await relay(local, remote) and endpoint in ZMQ_ENDPOINTS and head_id == self._head_id:
-            self.cut_off.setdefault(pid, time.monotonic())
+            self._control_socket, self._agent_task = remote.writer.get_extra_info("socket"), asyncio.current_task()
+        try:
+            is_intact = await relay(local, remote)
+        finally:
+            if not is_intact and endpoint in ZMQ_ENDPOINTS and generation == self._generation:
+                self.cut_off.setdefault(pid, time.monotonic())

@@ -23,12 +23,13 @@ from elastic_daemon.controller.frontend import FrontendLifecycle, FrontendState
 from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.controller.integrity.checks import IntegrityChecks
 from elastic_daemon.controller.integrity.corruption import CorruptionHandler
-from elastic_daemon.controller.membership import RankRecord, RankState, Status
+from elastic_daemon.controller.membership import MEMBER_STATES, RankRecord, RankState, Status
 from elastic_daemon.controller.nodes.drains import NodeDrains
 from elastic_daemon.controller.nodes.readiness import NodeReadiness
 from elastic_daemon.controller.nodes.replacement import NodeReplacer
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.recovery.collective_faults import CollectiveFaultHandler
+from elastic_daemon.controller.recovery.parking import Parking
 from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
 from elastic_daemon.controller.recovery.supervisor_failover import Failover
 from elastic_daemon.controller.scaling.autoscaler import Autoscaler
@@ -43,8 +44,17 @@ SHUTDOWN_PHASES = (Phase.STOPPING, Phase.ABORTING, Phase.EXITED)
 EVENTS_WHILE_ABORTING = p.Tick | p.Stalled | p.OperatorEvent | p.FrontendExited | p.RankExited | p.HostLost
 """The events that are still handled in that phase. None of them starts a group change."""
 
-REPLIES = p.RankQuiesced | p.RankFenced | p.RankRegrouped | p.RankRespread | p.RankStored
+REPLIES = p.RankQuiesced | p.RankFenced | p.RankRegrouped | p.RankRespread | p.RankStored | p.PairTested
 """Each member sends these, and a reconciliation looks at all ranks, so one for each would take quadratic time."""
+
+UNHANDLED_DEADLINES = (
+    Deadline.GPU_PROBATION,
+    Deadline.START,
+    Deadline.FIRST_PARKED,
+    Deadline.NEXT_PROBE,
+    Deadline.BACKOFF,
+)
+"""Other code checks that these are no longer armed."""
 
 
 class Controller:
@@ -59,7 +69,8 @@ class Controller:
         self.capacity = capacity = CapacityManager(core, shutdown, gpus or GpuPool(None, 1, 0.0))
         self.respread = respread = RespreadManager(core, experts, capacity.gpus)
         self.coordinator = RecoveryCoordinator(core, shutdown, frontend, experts, suspects, capacity, respread)
-        self.faults = CollectiveFaultHandler(core, suspects, capacity, self.coordinator)
+        self.parking = Parking(core, suspects, capacity, self.coordinator)
+        self.faults = CollectiveFaultHandler(core, suspects, capacity, self.coordinator, self.parking)
         self.planned = PlannedChanges(core, suspects, capacity, respread, self.coordinator)
         self.enforcer = VerdictEnforcer(core, suspects, capacity, self.coordinator, self.faults, self.planned)
         self.operations = OperationManager(core, shutdown, experts, capacity, self.coordinator, self.planned)
@@ -176,7 +187,8 @@ class Controller:
         return self.shutdown.is_requested
 
     def can_serve_without(self, ranks: Collection[p.Identity]) -> bool:
-        return self.core.can_spare(sum(record.identity in ranks for record in self.core.ranks.members))
+        ready = self.core.ranks.in_states(*MEMBER_STATES, RankState.STANDBY)
+        return self.core.policy.can_hold_experts(sum(record.identity not in ranks for record in ready))
 
     def is_starting(self, identity: p.Identity) -> bool:
         return (record := self.core.ranks.current(*identity)) is not None and record.state is RankState.STARTING
@@ -202,6 +214,7 @@ class Controller:
             self.checks.advance()  # the remaining requests may wait for one
         if core.phase in SHUTDOWN_PHASES:
             return
+        self.parking.advance()
         self.enforcer.schedule_retry()
         self.autoscaler.cancel_if_paused()
         self.operations.advance()
@@ -277,9 +290,17 @@ class Controller:
                 self.capacity.on_gpus_seen(event)
                 self.node_drains.on_gpus_seen()
                 self.autoscaler.note_worker_size()
-            case p.HostLost(ranks, status):
-                lost = [rank for rank, incarnation in ranks if core.ranks.current(rank, incarnation)]
-                self.coordinator.exclude_ranks(dict.fromkeys(lost, status))
+            case p.HostLost():
+                self.coordinator.on_host_lost(event)
+            case p.HostReturned():
+                self.parking.charge_outage(self.coordinator.adopt_ranks(event.ranks), "its node keeps losing the head")
+            case p.HostAwaited():
+                self.coordinator.on_host_awaited()
+            case p.LinksProbed():
+                self.parking.on_probed(event)
+                self.coordinator.regroup_if_ready()
+            case p.GroupProgress():
+                self.parking.on_progress(event)
             case p.NodeLeaving():
                 self.node_drains.on_leaving(event)
             case p.NodeReplacement():
@@ -339,6 +360,8 @@ class Controller:
                 self.coordinator.on_regrouped(event)
             case p.RegroupFailed():
                 self.faults.on_regroup_failed((record.rank,), event.error)
+            case p.PairTested():
+                self.faults.on_pair_tested(event)
             case p.RankFault():
                 self.faults.on_fault(event, record)
             case p.RankRespread():
@@ -382,8 +405,8 @@ class Controller:
             reason, device_error = self.capacity.diagnose_start_timeout(core.ranks[rank])
             self.coordinator.exclude_ranks({rank: reason}, kill=True, device_error=device_error)
         self.capacity.on_backoff_expired(due(Deadline.RANK_RESTART, now))
-        for kind in (Deadline.GPU_PROBATION, Deadline.START, Deadline.FIRST_PARKED):
-            due(kind, now)  # these need no handler: other code checks that they are no longer armed
+        for kind in UNHANDLED_DEADLINES:
+            due(kind, now)
         if ranks := due(Deadline.QUIESCE, now):
             self.planned.on_quiesce_timeout(ranks)
         if ranks := due(Deadline.FENCE, now):
@@ -392,7 +415,9 @@ class Controller:
             # One hung rank blocks all others, so the timeout does not identify it. The next fence does, because every
             # healthy rank responds to it.
             self.faults.on_regroup_failed(ranks, self.coordinator.on_regroup_timeout())
-        if due(Deadline.REGROUP_RETRY, now):
+        if has_probed := due(Deadline.PROBE, now):
+            self.parking.end_probe()
+        if due(Deadline.REGROUP_RETRY, now) + due(Deadline.PAIRS, now) + has_probed:
             self.coordinator.regroup_if_ready()
         if due(Deadline.FAULT_GRACE, now):
             self.faults.resolve_pending()  # this ends the epoch, so it precedes the epoch's other deadlines

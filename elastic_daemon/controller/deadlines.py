@@ -32,6 +32,10 @@ class Deadline(StrEnum):
     FIRST_PARKED = "any rank to park"
     REGROUP = "ranks to regroup"
     REGROUP_RETRY = "the backoff before the next regroup"
+    PROBE = "nodes to probe their links"
+    NEXT_PROBE = "the delay before the next probe"
+    PAIRS = "ranks to connect in pairs"
+    BACKOFF = "the backoff of parked ranks"
     FRONTEND_SYNC = "the front end to place its requests"
     FAULT_GRACE = "a process exit that explains the fault"
     RESPREAD_START = "the delay before respreading experts"
@@ -60,6 +64,8 @@ PEER_TIMEOUTS: Final = (
     Deadline.FENCE,
     Deadline.FIRST_PARKED,
     Deadline.REGROUP,
+    Deadline.PROBE,
+    Deadline.PAIRS,
     Deadline.FRONTEND_SYNC,
     Deadline.FAULT_GRACE,
     Deadline.RESPREAD,

@@ -17,6 +17,7 @@ class RankState(StrEnum):
     ACTIVE = "active"
     SUSPECT = "suspect"  # a member that reported a fault, or has an open verdict
     DRAINING = "draining"  # a member whose requests are moving to other ranks
+    PARKED = "parked"  # ready, but kept outside the group for a broken link or for what it has cost
     EXCLUDED = "excluded"  # dead or being killed; its messages are ignored
     RETIRED = "retired"  # no longer wanted
 
@@ -32,12 +33,14 @@ class Status(StrEnum):
     STOPPING = "stopping"
 
 
+_LEAVING: Final = RankState.PARKED, RankState.EXCLUDED
 TRANSITIONS: Final[dict[RankState, frozenset[RankState]]] = {
     RankState.STARTING: frozenset({RankState.STANDBY, RankState.EXCLUDED, RankState.RETIRED}),
-    RankState.STANDBY: frozenset({RankState.JOINING, RankState.EXCLUDED, RankState.RETIRED}),
-    RankState.JOINING: frozenset({RankState.ACTIVE, RankState.STANDBY, RankState.EXCLUDED}),
-    RankState.ACTIVE: frozenset({RankState.SUSPECT, RankState.DRAINING, RankState.EXCLUDED}),
-    RankState.SUSPECT: frozenset({RankState.SUSPECT, RankState.ACTIVE, RankState.DRAINING, RankState.EXCLUDED}),
+    RankState.STANDBY: frozenset({RankState.JOINING, *_LEAVING, RankState.RETIRED}),
+    RankState.JOINING: frozenset({RankState.ACTIVE, RankState.STANDBY, *_LEAVING}),
+    RankState.ACTIVE: frozenset({RankState.SUSPECT, RankState.DRAINING, *_LEAVING}),
+    RankState.SUSPECT: frozenset({RankState.SUSPECT, RankState.ACTIVE, RankState.DRAINING, *_LEAVING}),
+    RankState.PARKED: frozenset({RankState.STANDBY, RankState.EXCLUDED, RankState.RETIRED}),
     RankState.DRAINING: frozenset({RankState.ACTIVE, RankState.RETIRED, RankState.EXCLUDED}),
     RankState.EXCLUDED: frozenset({RankState.STARTING, RankState.RETIRED}),
     RankState.RETIRED: frozenset({RankState.STARTING}),
@@ -45,7 +48,7 @@ TRANSITIONS: Final[dict[RankState, frozenset[RankState]]] = {
 
 SERVING_STATES: Final = frozenset({RankState.ACTIVE, RankState.SUSPECT, RankState.DRAINING})
 MEMBER_STATES: Final = SERVING_STATES | {RankState.JOINING}  # must take part in fencing and regrouping
-ALIVE_STATES: Final = MEMBER_STATES | {RankState.STARTING, RankState.STANDBY}
+ALIVE_STATES: Final = MEMBER_STATES | {RankState.STARTING, RankState.STANDBY, RankState.PARKED}
 
 
 class IllegalTransition(Exception):
@@ -99,7 +102,7 @@ class Membership:
         self.epoch, self.last_incarnation = epoch, incarnation
 
     def restore_rank(self, rank: int, incarnation: int, starts: int, since: float) -> None:
-        """Record a process from a controller snapshot, in the state `starting`."""
+        """Record a process from a controller snapshot or a node that is back, in the state `starting`."""
         self._put(RankRecord(rank, incarnation, RankState.STARTING, since, starts=starts))
 
     def transition(self, rank: int, state: RankState, now: float, reason: str | None = None) -> RankRecord:

@@ -58,6 +58,9 @@ class Policy:
     max_backoff_s: float = 10.0
     max_start_backoff_s: float = 30.0  # for a rank that keeps failing to start
     max_join_backoff_s: float = 300.0  # for a rank that keeps failing to join, since each attempt pauses the group
+    cost_limit_s: float = 4.0  # what a rank may cost its group beyond what it contributes
+    cost_backoff_s: float = 30.0  # how long it then stays out; doubles up to `max_join_backoff_s`
+    drain_slow_ranks: bool = False  # slowness counts as a cost even without a signal from the rank's GPU
     fault_grace_s: float = 0.5  # how long to wait for a process exit that explains a failed collective
     quiesce_start_timeout_s: float = 10.0  # until a member stops: they serve up to their next sync, and prefill is slow
     quiesce_timeout_s: float = 1.0  # after the first member has stopped, since clients wait from then on

@@ -10,6 +10,7 @@ from elastic_daemon.controller.integrity.doubted_steps import StepRecord
 from elastic_daemon.controller.membership import SERVING_STATES, Membership, RankRecord
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.protocol import Action, Identity, RecordEvent
+from elastic_daemon.controller.recovery.costs import CostAccount
 from elastic_daemon.controller.recovery.record import RecoveryPhase
 
 
@@ -67,6 +68,7 @@ class ControllerState:
         self.cache_generation = 0  # increases with each corruption, which invalidates all cached KV blocks
         self.distrusted_since = 0.0  # the Unix time from which the latest corruption may have changed tokens
         self.steps = StepRecord()
+        self.costs = CostAccount()
         self.weights = ServedWeights()
         self._wall_clock_offset = wall_clock_offset
         self._actions: list[Action] = []
@@ -96,6 +98,12 @@ class ControllerState:
     @property
     def has_enough_members(self) -> bool:
         return self.can_spare(0)
+
+    def charge_absent(self, rank: int, seconds: float, reason: str) -> None:
+        """Charge a rank that leaves the group anyway. If that takes it over its limit, it returns only later."""
+        self.costs.charge(rank, seconds, reason)
+        if self.costs.is_over_limit(rank, self.policy):
+            self.costs.back_off(rank, self.now, self.policy)
 
     def can_spare(self, num_members: int) -> bool:
         """Return True if the group could still hold every expert without this many members."""

@@ -340,7 +340,12 @@ class Frontend:
     async def _stats_loop(self) -> None:
         while True:
             self._send_stats(with_load=True)
-            self._client.mark_progress()
+            client = self._client
+            client.mark_progress()
+            self._send(p.GroupProgress(client.stalled_s, client.ledger.num_delivered_tokens, len(client.ledger)))
+            if overdue := client.find_overdue():
+                reason = f"no step has finished for {client.stalled_s:.0f} s (--hold-timeout)"
+                await self._fail_requests(overdue, "; ".join(filter(None, (reason, client.membership.reason))))
             with contextlib.suppress(ConnectionError):
                 await self._writer.drain()
             await asyncio.sleep(STATS_INTERVAL_S)

@@ -7,19 +7,21 @@ the agent relays for a worker node's.
 import asyncio
 import contextlib
 import os
+import socket
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, assert_never
 
 from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread, run_with_restart
-from elastic_daemon.controller.protocol import Identity, WeightFile
+from elastic_daemon.controller.protocol import Identity, LinksProbed, WeightFile
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
 from elastic_daemon.node.adapter_files import AdapterFiles
 from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, is_checkpoint_cached, list_weight_files
 from elastic_daemon.node.checkpoint_watch import watch_checkpoint
 from elastic_daemon.node.expert_copies.store import CopyStore
 from elastic_daemon.node.kv_pool.manager import NodePool, PoolSnapshot
+from elastic_daemon.node.link_probe import answer_probes, probe_links
 from elastic_daemon.node.processes.launcher import ZygoteClient, ZygoteHandle
 from elastic_daemon.node.ranks import RankProcesses
 from elastic_daemon.node.runtime.directory import RuntimePaths
@@ -53,6 +55,7 @@ class NodeConfig:
     watchdog: WatchdogMode
     watchdog_options: tuple[str, ...]
     runs_ranks: bool = True  # False for a head whose ranks all run on other nodes
+    address: str | None = None  # of the interface that ranks use between nodes, if there can be several
 
 
 @dataclass(frozen=True)
@@ -111,6 +114,11 @@ class Node:
         self._hasher = WeightHasher(None if snapshot is None else snapshot.weight_digests)
         self._request: Configure | None = None
         self.model: ModelInfo | None = None
+        self.probe_address: tuple[str, int] | None = None
+        if config.address is not None:
+            listener = socket.create_server((config.address, 0), backlog=socket.SOMAXCONN)
+            self.probe_address = listener.getsockname()
+            self._tasks.spawn(answer_probes(listener))
         if snapshot is None:
             remove_heartbeat_pages(runtime.stable_path)
 
@@ -239,11 +247,18 @@ class Node:
                 self.copies.update(command)
             case m.KeepAdapterFiles() | m.ReadAdapterFile() | m.WriteAdapterFile():
                 self._tasks.spawn(self._adapters.handle(command))
+            case m.ProbePeers():
+                self._tasks.spawn(self._probe(command))
             case m.PrefetchCheckpoint():
                 if self._config.runs_ranks and self._request and self.model and self.model.directory:
                     self._tasks.spawn(self._checkpoint.prefetch(Path(self.model.directory), self._request.arguments))
             case _:
                 assert_never(command)
+
+    async def _probe(self, command: m.ProbePeers) -> None:
+        with contextlib.suppress(OSError):  # a shortage here says nothing about the links
+            unreachable, lossy = await run_in_daemon_thread(partial(probe_links, command.peers))
+            self._owner.report(LinksProbed(command.serial, tuple(unreachable), tuple(lossy)))
 
     async def _start_rank(self, command: m.StartRank) -> None:
         identity = command.rank, command.incarnation

@@ -200,6 +200,7 @@ class Settings(BaseModel):
     autoscale_ttft: float | None = Field(None, gt=0, description="grow if the time to first token exceeds S seconds")
     autoscale_itl: float | None = Field(None, gt=0, description="grow if the inter-token latency exceeds S seconds")
     restore: RestoreMode = _reloadable(RestoreMode.AUTO, description="restart lost ranks and let them rejoin")
+    drain_slow_ranks: bool = _reloadable(False, description="park a slow rank even if its GPU reports nothing")
     respread: RespreadMode = _reloadable(RespreadMode.AUTO, description="redistribute replicas after each group change")
     host_expert_copies: HostExpertCopies = Field(
         HostExpertCopies.AUTO, description="keep unreplicated experts, or else the checkpoint, in host memory"

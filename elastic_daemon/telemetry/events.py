@@ -24,7 +24,7 @@ WARNING_EVENTS: Final = frozenset({
     "verdict_refused", "watchdog_down", "leader_deposed", "kubernetes_api_failed", "host_leave_refused",
     "host_eviction_refused", "host_not_replaced", "autoscale_blocked", "audit_inconclusive",
     "weights_differ", "no_loss_survivable",
-    "non_finite_logits", "head_deposed", "lease_overdue", "checkpoint_status",
+    "non_finite_logits", "head_deposed", "lease_overdue", "checkpoint_status", "rank_parked",
 })  # fmt: skip
 """Events that an operator should look at."""
 

@@ -182,7 +182,9 @@ def _require_finite(adapter: LoRAAdapter, dtype: torch.dtype) -> None:
     for name, tensor in adapter.tensors.items():
         if problem := find_invalid_value(tensor, dtype):
             raise ConfigError(f"{name} has {problem}; use a checkpoint from before training diverged")
-        _, scale = adapter.config.get_rank_and_scaling(name.removeprefix("base_model.model.").partition(".lora_")[0])
+        rank, scale = adapter.config.get_rank_and_scaling(name.removeprefix("base_model.model.").partition(".lora_")[0])
+        if ".lora_A" in name and tensor.dim() == 2 and len(tensor) != rank:
+            raise ConfigError(f"{name} has rank {len(tensor)}, but {ADAPTER_CONFIG_FILE} scales it for rank {rank}")
         if "_B" in name and (problem := find_invalid_value(tensor.float() * scale, dtype)):
             raise ConfigError(f"scaled by lora_alpha, {name} has {problem}")
 

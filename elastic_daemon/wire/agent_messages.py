@@ -52,7 +52,8 @@ class AgentHello:
     `AgentReady`. `ranks` are its running ranks, and `life` is the id of the daemon that they belong to. They reach the
     rendezvous store at `store_host` and `store_port`. `protocol` is the fingerprint of the agent's messages. `state` is
     its last `ReplicatedState`, still encoded, so that an agent with another protocol can be told why it is refused.
-    For the same reason, the fields keep their names. An agent that runs `once` exits with the daemon.
+    For the same reason, the fields keep their names. An agent that runs `once` exits with the daemon. If it
+    `is_cut_off`, its ranks have lost messages of the front end. It answers link probes at `probe_address`.
     """
 
     host: str
@@ -65,6 +66,8 @@ class AgentHello:
     protocol: str = ""
     state: str = ""
     once: bool = False
+    is_cut_off: bool = False
+    probe_address: tuple[str, int] | None = None
 
 
 @dataclass(frozen=True)
@@ -111,12 +114,14 @@ FromAgent = AgentHello | AgentReport
 @dataclass(frozen=True)
 class JoinConfig:
     """`configure` is the request for the node's zygote. The agent kills ranks of any daemon but `daemon_id`, unless
-    that daemon will `adopt` them. Without a head, it keeps its ranks for `head_timeout_s`."""
+    that daemon will `adopt` them. Without a head, it keeps its ranks for `head_timeout_s`. If it
+    `has_returned`, the head has taken its ranks for lost, and they must connect again."""
 
     daemon_id: str
     configure: Configure
     adopt: bool = False
     head_timeout_s: float = 0.0
+    has_returned: bool = False
 
 
 @dataclass(frozen=True)

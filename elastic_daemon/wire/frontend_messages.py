@@ -88,6 +88,7 @@ FrontendReport = (
     | RequestsMoved
     | p.FrontendMoved
     | p.CheckRequested
+    | p.GroupProgress
     | RequestsLost
     | ResponsesListed
     | SettingsApplied

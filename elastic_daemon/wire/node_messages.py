@@ -6,7 +6,7 @@ They are method calls on the head node, and cross the agent's connection on a wo
 from dataclasses import dataclass, field
 from typing import Any
 
-from elastic_daemon.controller.protocol import CopiesDropped, CopiesListed, GpuSeen, Standstill, WeightFile
+from elastic_daemon.controller.protocol import CopiesDropped, CopiesListed, GpuSeen, LinksProbed, Standstill, WeightFile
 from elastic_daemon.wire.zygote_messages import DownloadProgress
 
 
@@ -107,9 +107,19 @@ class WriteAdapterFile:
 
 
 AdapterFileCommand = KeepAdapterFiles | ReadAdapterFile | WriteAdapterFile
+
+
+@dataclass(frozen=True)
+class ProbePeers:
+    """Probe the links to these `peers`, by name. The reply is `LinksProbed` with the same `serial`."""
+
+    serial: int
+    peers: dict[str, tuple[str, int]]
+
+
 NodeCommand = (
     StartRank | KillRank | WatchLifeline | FenceEpoch | ReleaseGpu | PrefetchCheckpoint | KnownCopies
-    | AdapterFileCommand
+    | AdapterFileCommand | ProbePeers
 )  # fmt: skip
 
 
@@ -190,5 +200,5 @@ class AdapterFileReply:
 
 NodeReport = (
     DownloadProgress | RankForked | RankForkFailed | RankExited | RankReaped | EpochFenced | NodeGpus | NodeVerdict
-    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | AdapterFileReply
+    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | AdapterFileReply | LinksProbed
 )  # fmt: skip

@@ -35,7 +35,7 @@ class Reply:
 RankReport = (
     EngineHandshake | p.RankReading | p.RankLoaded | p.RankReady | p.RankFailed | p.RankFault | p.RankQuiesced
     | p.RankBusy | p.RankFenced | p.RankRegrouped | p.RegroupFailed | p.RankRespread | p.RankStored | p.LoadCounted
-    | p.ExpertMapChanged | p.RankChecked | p.RankCorrupted
+    | p.ExpertMapChanged | p.RankChecked | p.RankCorrupted | p.PairTested
 )  # fmt: skip
 FromRank = RankHello | RankReport | Reply
 

@@ -8,6 +8,7 @@ from typing import NoReturn
 
 import pytest
 
+from bench.lib.worker_nodes import can_create_nodes
 from elastic_daemon.node.resources import file_system_capacity
 
 PACKAGES = {
@@ -21,6 +22,7 @@ PACKAGES = {
     "openssl": "openssl",
     "watch": "procps",
     "ip": "iproute2",
+    "nft": "nftables",
     "dbus-daemon": "dbus",
 }
 """The Debian package of each program that tests use, except for those that scripts/tools.sh only unpacks."""
@@ -38,6 +40,12 @@ def have(program: str) -> bool:
     if not found and _all_required():
         _skip_or_fail(_describe_missing([program]))
     return found
+
+
+def require_namespaces() -> None:
+    require("ip", "nft")
+    if not can_create_nodes():
+        pytest.skip("creating network namespaces is not permitted")
 
 
 def require_module(name: str, install_command: str) -> None:

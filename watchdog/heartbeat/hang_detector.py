@@ -30,6 +30,7 @@ from watchdog.nccl import NCCL_PEER_ERRORS
 from watchdog.system.observer_clock import ObserverClock
 
 MAX_OBSERVATION_GAP_S = 3 * 0.1  # three polling periods; a longer gap only counts for this much
+SHORT_STALL_S = 0.25  # longer than the interval of a waiting rank's beats, and of the copies of remote pages
 COLLECTIVES_PER_ALLOWANCE = 8  # in the layers that an allowance covers; a CUDA graph enters all of its own at once
 UNREACHABLE_DISCOUNT_S = 3.0
 """Deducted from all timers when a node becomes unreachable. If they were reset instead, a node that is late now and
@@ -127,7 +128,9 @@ class FailureDetector:
             findings += self._find_standstill(group, epoch)
         if any(finding.confirmed and finding.epoch == epoch for finding in findings):
             self._progress.mark_disturbed()
-        slowdowns = self._stragglers.observe([track.page for track in members], epoch, elapsed_s, shared_gpu)
+        slowdowns = self._stragglers.observe(
+            [track.page for track in members], epoch, elapsed_s, shared_gpu, group.find_stalled()
+        )
         hung_ranks = {finding.rank for finding in hung}
         for track in members:
             if (slowdown := slowdowns.get(track.page.rank)) is not None and track.page.rank not in hung_ranks:
@@ -235,6 +238,14 @@ class _GroupView:
         if track.halted or (track.waits_on_host and self._beats_during):
             return False
         return track.page.in_collective or (bool(track.page.tp_worker_pids) and track.page.phase is not Phase.IDLE)
+
+    def find_stalled(self) -> list[int]:
+        """Return the ranks that stand still at this moment, while a peer that runs waits in a collective."""
+        late_s = SHORT_STALL_S + self._allowance_s
+        if not any(track.silent_s < late_s and not track.halted for track in self._waiting):
+            return []
+        silent = (t for t in self.tracks if t.stopped or (t.silent_s >= late_s and not self._may_wait_silently(t)))
+        return [track.page.rank for track in silent]
 
     def behind_s(self, track: RankTrack) -> float:
         """Return how long peers that are ahead have waited in a collective while this rank did not advance.

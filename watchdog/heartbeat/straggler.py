@@ -4,14 +4,16 @@ A group runs at the speed of its slowest rank, so counters do not show it, but t
 rank's slowdown is its compute time per collective relative to its peers' median. A median over several windows keeps a
 single long prefill or stall from blaming a rank (peer comparison as in "Falcon", Wu et al. 2024, on fail-slow GPUs).
 
+Stalls that come and go escape that median, so the share of the time in which a rank alone stands still counts too.
+
 Time in which a GPU may have waited for its host ("starved") is deducted from its own time, but not from its peers'. A
 GPU whose host is the slowest is not at fault, and is compared with hosts that run ahead.
 """
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import fmean, median
 
 from watchdog.heartbeat.layout import Granularity, PageSnapshot, Phase, counter_diff
 
@@ -20,6 +22,7 @@ from watchdog.heartbeat.layout import Granularity, PageSnapshot, Phase, counter_
 class StragglerPolicy:
     slowdown_threshold: float = 2.0
     clear_threshold: float = 1.5
+    stall_threshold: float = 0.2  # of the time; half of it clears a straggler
     stale_s: float = 60.0  # after which earlier windows are out of date
     window_s: float = 1.0  # of observed time
     max_windows: int = 9
@@ -38,10 +41,17 @@ class StragglerDetector:
         self._observed_s = 0.0
         self._idle_s = 0.0
         self._ratios: dict[int, deque[float]] = {}
+        self._stalled_s = dict[int, float]()
+        self._shares: dict[int, deque[float]] = {}  # of each window, in which the rank was stalled
         self._stragglers: dict[int, float] = {}
 
     def observe(
-        self, group: Sequence[PageSnapshot], epoch: int, elapsed_s: float, shared_gpu: bool = False
+        self,
+        group: Sequence[PageSnapshot],
+        epoch: int,
+        elapsed_s: float,
+        shared_gpu: bool = False,
+        stalled: Collection[int] = (),
     ) -> Mapping[int, float]:
         """Return the slowdown of each straggler, by rank.
 
@@ -57,6 +67,7 @@ class StragglerDetector:
                 self._reset(pages, epoch)
             return self._stragglers
         self._observed_s += elapsed_s
+        self._stalled_s |= {rank: self._stalled_s.get(rank, 0.0) + elapsed_s for rank in stalled}
         self._idle_s = self._idle_s + elapsed_s if all(page.phase is Phase.IDLE for page in group) else 0.0
         if self._idle_s >= self._policy.stale_s:
             self._stragglers = {}
@@ -66,7 +77,7 @@ class StragglerDetector:
 
     def _reset(self, pages: dict[tuple[int, int], PageSnapshot], epoch: int) -> None:
         self._epoch, self._window_start, self._observed_s, self._ratios = epoch, pages, 0.0, {}
-        self._idle_s, self._stragglers = 0.0, {}
+        self._idle_s, self._stragglers, self._stalled_s, self._shares = 0.0, {}, {}, {}
 
     def _close_window(self, pages: dict[tuple[int, int], PageSnapshot]) -> None:
         work, own = {}, {}
@@ -79,7 +90,8 @@ class StragglerDetector:
             starved = counter_diff(page.starved_ns, start.starved_ns)
             work[page.rank] = max(worked, 0) * 1e-9 / timed
             own[page.rank] = max(worked - starved, 0) * 1e-9 / timed
-        stale = self._observed_s >= self._policy.stale_s
+        observed_s, stalled_s, self._stalled_s = self._observed_s, self._stalled_s, {}
+        stale = observed_s >= self._policy.stale_s
         self._window_start, self._observed_s, self._idle_s = pages, 0.0, 0.0
         for rank in work:
             peers = [other for peer, other in work.items() if peer != rank]
@@ -88,12 +100,18 @@ class StragglerDetector:
                 if stale and ratio < self._policy.clear_threshold:
                     self._ratios.pop(rank, None)  # with CUDA graphs, old windows would outvote new ones for long
                 self._ratios.setdefault(rank, deque(maxlen=self._policy.max_windows)).append(ratio)
+                shares = self._shares.setdefault(rank, deque(maxlen=self._policy.max_windows))
+                shares.append(stalled_s.get(rank, 0.0) / observed_s)
         self._stragglers = self._find_stragglers()
 
     def _find_stragglers(self) -> dict[int, float]:
-        stragglers = {}
+        stragglers, policy = {}, self._policy
         for rank, ratios in self._ratios.items():
-            threshold = self._policy.clear_threshold if rank in self._stragglers else self._policy.slowdown_threshold
-            if len(ratios) >= self._policy.min_windows and (slowdown := median(ratios)) >= threshold:
-                stragglers[rank] = slowdown
+            if len(ratios) >= policy.min_windows:
+                is_known = rank in self._stragglers
+                stalled = fmean(sorted(self._shares[rank])[:-2] or [0.0])  # one stall spans two
+                if (slowdown := median(ratios)) >= (policy.clear_threshold if is_known else policy.slowdown_threshold):
+                    stragglers[rank] = slowdown
+                elif stalled >= policy.stall_threshold / (1 + is_known):
+                    stragglers[rank] = 1 / max(1 - fmean(self._shares[rank]), 0.01)
         return stragglers

@@ -93,7 +93,7 @@ def _format_reload(result: Mapping[str, Any]) -> str:
     values = result["values"]  # without secrets
     applied = ", ".join(f"{name}={values[name]}" if name in values else name for name in result["applied"])
     pending = f"; needs a restart: {', '.join(result['needs_restart'])}" if result["needs_restart"] else ""
-    warning = f"\nwarning: {result['warning']}" if result.get("warning") else ""
+    warning = f"; warning: {result['warning']}" if result.get("warning") else ""
     return f"applied: {applied or 'no change'}{pending}{warning}"
 
 

@@ -159,6 +159,7 @@ class CapacityManager:
     def _start_rank(self, rank: int) -> None:
         core = self._core
         may_shrink = core.policy.max_ranks == 1 and core.phase is not Phase.STARTING  # startup needs the full TP size
+        previous = self.gpus.assigned(rank)
         gpus = self.gpus.assign(rank, core.now, allow_barred=self._below_min_ranks, allow_smaller_tp=may_shrink)
         if not gpus and self.gpus.is_known:
             if rank not in self.waiting_for_gpu:
@@ -167,6 +168,8 @@ class CapacityManager:
                 core.record_event("rank_waits_for_gpu", rank=rank)
             return
         self.waiting_for_gpu.discard(rank)
+        if gpus != previous:
+            core.costs.forget(rank)
         record = core.ranks.start(rank, core.now)
         core.arm(Deadline.RANK_START, core.policy.start_timeout_s, rank)
         members, is_light = tuple(sorted(self.wanted)), self._may_start_light(rank)
@@ -174,6 +177,19 @@ class CapacityManager:
         fields = {"gpu": action.gpu, "gpus": gpus} if len(gpus) > 1 else {"gpu": action.gpu}
         core.record_event("rank_starting", rank=rank, incarnation=record.incarnation, attempt=record.starts, **fields)
         core.emit(action)
+
+    def resume_start(self, record: RankRecord) -> bool:
+        """Treat an excluded rank's process as one that is starting. Return False if the rank must stay down."""
+        core, rank = self._core, record.rank
+        is_wanted = record.state is RankState.EXCLUDED and rank in self.wanted and self._should_restart(rank)
+        gpus = self.gpus.assigned(rank)
+        if not is_wanted or core.phase is Phase.STOPPING or not gpus or any(map(self.gpus.is_corrupt, gpus)):
+            return False
+        core.deadlines.disarm(Deadline.RANK_RESTART, rank)
+        self.waiting_for_gpu.discard(rank)
+        core.ranks.restore_rank(rank, record.incarnation, record.starts, core.now - self.last_start_s)
+        core.arm(Deadline.RANK_START, core.policy.start_timeout_s, rank)
+        return True
 
     def _may_start_light(self, rank: int) -> bool:
         """Return True if peers can send a rank its experts. After a failed start, a full one rules this cause out."""
@@ -362,6 +378,7 @@ class CapacityManager:
     def release_devices(self, rank: int) -> None:
         """Release a rank's GPUs, known or not."""
         self.incidents.forget(rank=rank)
+        self._core.costs.forget(rank)
         for gpu in self.gpus.reported_gpus(rank):
             self.release_gpu(gpu)
 
@@ -376,6 +393,7 @@ class CapacityManager:
         if self.left_out.pop(rank, None):
             self.incidents.forget(rank=rank)
         self.restart_backoff.reset(rank)
+        self._core.costs.forget(rank)
         self._core.deadlines.disarm(Deadline.RANK_RESTART, rank)
         for gpu in self.gpus.assigned(rank):
             if not self.gpus.is_corrupt(gpu):

@@ -123,14 +123,21 @@ class SuspectTracker:
         reasons += (doubts[identity] for doubts in self._doubts.values() if identity in doubts)
         return "; ".join(reasons) or None
 
+    def find_slow_ranks(self, *, need_signal: bool) -> list[tuple[int, TelemetryVerdict]]:
+        """Return the ranks that keep their group waiting. A signal is another open verdict on the same rank."""
+        verdicts = [item.verdict for item in self._open.values()]
+        signaled = {identity for verdict in verdicts if not verdict.lost_share for identity in verdict.ranks}
+        slow = ((identity, verdict) for verdict in verdicts if verdict.lost_share for identity in verdict.ranks)
+        return [(identity[0], verdict) for identity, verdict in slow if identity in signaled or not need_signal]
+
     def refused_verdicts(self) -> list[TelemetryVerdict]:
         """Return the refused verdicts that still apply. A GPU stays bad, but a rank that regrouped is not hung."""
         refused = (item for item in self._open.values() if item.refused)
         return [item.verdict for item in refused if item.verdict.about_gpu or item.epoch == self._core.epoch]
 
     def unenforced_reasons(self) -> list[tuple[int, str]]:
-        """Return (rank, reason) for each live rank that stays despite a verdict to remove it, or a doubt."""
-        items = (item for item in self._open.values() if item.refused or item.withheld)
+        """Return (rank, reason) for each live rank that stays despite a verdict to remove it, slowness or a doubt."""
+        items = (item for item in self._open.values() if item.refused or item.withheld or item.verdict.lost_share)
         reasons = [(identity, item.reason) for item in items for identity in item.verdict.ranks]
         reasons += (doubt for doubts in self._doubts.values() for doubt in doubts.items())
         return [(identity[0], reason) for identity, reason in reasons if self._core.is_current(identity)]

@@ -129,16 +129,23 @@ class Admission:
         offer, node.offer = node.offer, None
         is_adopted = offer is not None and node.name in self._adopted_nodes
         adopt = same_config and same_commit and (not application.ranks or is_adopted)
-        roster.emit(InviteNode(node.name, adopt))
-        if application.daemon_id != requirements.daemon_id and not adopt:
+        lost, is_own = roster.lost_ranks.pop(node.name, frozenset()), application.daemon_id == requirements.daemon_id
+        if application.is_cut_off:  # of a supervisor that has not noticed
+            lost |= {identity for identity, name in roster.expected_ranks.items() if name == node.name}
+        returned = tuple(sorted(lost.intersection(application.ranks))) if is_own else ()
+        roster.emit(InviteNode(node.name, adopt, bool(returned)))
+        if not (is_own or adopt):
             return  # its ranks belong to an earlier daemon, and the agent kills them
         for identity, pids in application.ranks.items():
             if offer is not None and identity not in offer.ranks:
                 continue  # it has exited
-            if roster.expected_ranks.get(identity) == node.name:
+            if identity in returned or roster.expected_ranks.get(identity) == node.name:
                 roster.add_rank(node.name, identity, pids)
             else:
                 roster.emit(KillUnknownRank(node.name, identity))
+        if returned:
+            roster.emit(p.HostLost(returned, f"node {node.name} was cut off"))
+            roster.emit(p.HostReturned(returned))
 
     # Joining
 

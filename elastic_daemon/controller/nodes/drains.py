@@ -53,7 +53,7 @@ class NodeDrains:
         """Stop the ranks that are outside the group, and request the restart of all that are gone."""
         core, capacity = self._core, self._capacity
         for node, drain in tuple(self._drains.items()):
-            outside = capacity.ranks_on(node, RankState.STARTING, RankState.STANDBY)
+            outside = capacity.ranks_on(node, *ALIVE_STATES - MEMBER_STATES)
             self._coordinator.exclude_ranks({r.rank: drain.cause for r in outside}, kill=True, dump_stacks=False)
             gone = {identity for identity in drain.ranks if not core.is_current(identity)}
             drain.ranks -= gone

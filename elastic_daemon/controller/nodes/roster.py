@@ -43,6 +43,7 @@ class Application:
     daemon_id: str = ""
     ranks: RankPids = field(default_factory=dict)
     state: ReplicatedState | None = None
+    is_cut_off: bool = False  # messages between its ranks and the front end were lost
 
 
 @dataclass
@@ -69,6 +70,7 @@ class InviteNode:
 
     node: str
     adopt: bool
+    has_returned: bool = False  # its ranks were lost, and must connect again
 
 
 @dataclass(frozen=True)
@@ -105,7 +107,7 @@ class StepDown:
     reason: str
 
 
-RosterEvent = p.GpusSeen | p.HostLost | p.CopiesListed | p.NodeLeaving
+RosterEvent = p.GpusSeen | p.HostLost | p.HostReturned | p.HostAwaited | p.CopiesListed | p.NodeLeaving
 """These go to the `Controller`."""
 RosterOutput = (
     InviteNode | AcceptNode | RejectNode | KillUnknownRank | DisconnectNode | StepDown | p.RecordEvent | RosterEvent
@@ -121,6 +123,7 @@ class Roster:
         self.barrier = FenceBarrier[p.RankAction]()
         # The worker node of each rank that may reappear. Any other rank that does is killed.
         self.expected_ranks = {(r.rank, r.incarnation): node for r in inherited if (node := node_of(r.gpus))}
+        self.lost_ranks: dict[str, frozenset[p.Identity]] = {}  # by node, which may return with them
         self._output: list[RosterOutput] = []
 
     def emit(self, output: RosterOutput) -> None:
@@ -209,6 +212,7 @@ class Roster:
             self.record_event("host_lost", host=name, reason=reason, ranks=ranks)
         if node.ranks:
             self.emit(p.HostLost(tuple(node.ranks), f"node {name} was lost: {reason}"))
+            self.lost_ranks[name] = frozenset(node.ranks)
         self.emit(p.CopiesListed((), name))
         self.emit(DisconnectNode(name, tuple(node.ranks)))
         self.publish_gpus()

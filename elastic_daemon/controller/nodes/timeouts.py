@@ -63,9 +63,10 @@ class NodeTimeouts:
                 ranks = sorted(rank for rank, _ in node.ranks)
                 roster.record_event("host_silent", host=node.name, ranks=ranks)
             node.essential_at = now
-        # Nodes that were cut off together do not return at the same moment, so the later ones get a grace period. That
-        # ends if a node blocks a fence, because the other ranks could not park in time and would be killed.
-        in_grace = now - node.essential_at <= NODE_TIMEOUT_S and not roster.barrier.is_waiting_for(node.name)
+        # Nodes that were cut off together do not return at the same moment, so the later ones get a grace period.
+        in_grace = now - node.essential_at <= NODE_TIMEOUT_S
+        if in_grace and roster.barrier.is_waiting_for(node.name):
+            roster.emit(p.HostAwaited())
         if not in_grace or silent_s > ESSENTIAL_NODE_TIMEOUT_S:
             roster.drop(node.name, f"no heartbeat for {silent_s:.1f} s")
 

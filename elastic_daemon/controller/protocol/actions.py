@@ -55,6 +55,35 @@ class Fence:
 
 
 @dataclass(frozen=True)
+class ConnectPair:
+    """While parked in `epoch`, form a group of the two ranks of `pair`, over the collectives' transport, and close it.
+
+    Give up after `timeout_s`. The reply has the same `serial`.
+    """
+
+    rank: int
+    epoch: int
+    serial: int
+    pair: tuple[int, int]
+    timeout_s: float
+
+
+@dataclass(frozen=True)
+class ProbeLinks:
+    """Have each of these nodes probe the others."""
+
+    serial: int
+    nodes: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class RankParked:
+    """Tell the front end that this member leaves alive, so that it suspects none of its requests."""
+
+    incarnation: int
+
+
+@dataclass(frozen=True)
 class Regroup:
     """Load missing experts, and connect the group of `members`.
 
@@ -256,12 +285,14 @@ class Exit:
     reason: str
 
 
-RankAction = Quiesce | Fence | Regroup | Resume | Respread | StoreExperts | CheckIntegrity
+RankAction = Quiesce | Fence | Regroup | Resume | Respread | StoreExperts | CheckIntegrity | ConnectPair
 """These go to a rank unchanged."""
 
 Action = (
     SaveSnapshot
     | StartRank
+    | ProbeLinks
+    | RankParked
     | KillRank
     | RankAction
     | CheckFinished

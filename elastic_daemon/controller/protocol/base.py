@@ -46,6 +46,7 @@ class RankSnapshot:
     began: float | None = None  # its start time, while it is starting
     corruption_serial: int | None = None  # of the last `RankCorrupted` that was counted
     checked_steps: int | None = 0  # its first step that no clean check covers; None if it has not served
+    parked: str | None = None  # why it is outside the group
 
 
 class CorruptionCause(StrEnum):
@@ -106,5 +107,6 @@ class ControllerSnapshot:
     incidents: tuple[Incident, ...] = ()
     doubted_steps: StepSpans = ()
     distrusted_since: float = 0.0  # see `MembershipSnapshot`
+    removals: dict[int, tuple[int, str]] = field(default_factory=dict)  # for their cost, by rank, with the reason
     weights: str = ""  # the digest of the first group's weight files
     shared_states: tuple[str, ...] = ()  # see `Layout`: of the ranks that were admitted last

@@ -72,6 +72,37 @@ class HostLost:
 
 
 @dataclass(frozen=True)
+class HostReturned:
+    """A lost node is back, and still runs these ranks. They repeat their `RankReady`."""
+
+    ranks: tuple[Identity, ...]
+
+
+@dataclass(frozen=True)
+class HostAwaited:
+    """No rank has been told of the fence, because a silent node that the group needs has not confirmed it."""
+
+
+@dataclass(frozen=True)
+class LinksProbed:
+    """The result of the `ProbeLinks` with this `serial` on `node`: its `unreachable` peers, and `lossy` ones."""
+
+    serial: int
+    unreachable: tuple[str, ...] = ()
+    lossy: tuple[str, ...] = ()
+    node: str = ""
+
+
+@dataclass(frozen=True)
+class GroupProgress:
+    """Sent twice a second. Requests have waited `stalled_s` for a step, and the front end has delivered `tokens`."""
+
+    stalled_s: float
+    tokens: int
+    in_flight: int
+
+
+@dataclass(frozen=True)
 class NodeLeaving:
     """A worker node's agent is stopping, and kills its remaining ranks in `within_s`. The event may be repeated.
 
@@ -109,12 +140,27 @@ class RankFailed:
 
 @dataclass(frozen=True)
 class RankFault:
-    """A collective failed with `error`, and the rank has parked. It knows of no process exit."""
+    """A collective failed with `error`, and the rank has parked. It knows of no process exit.
+
+    `culprit` is the rank whose connection broke, which can be this one, or null if the transport does not say.
+    """
 
     rank: int
     incarnation: int
     epoch: int
     error: str
+    culprit: int | None = None
+
+
+@dataclass(frozen=True)
+class PairTested:
+    """The result of the `ConnectPair` with this `serial`: an `error`, or null if the two ranks have connected."""
+
+    rank: int
+    incarnation: int
+    epoch: int
+    serial: int
+    error: str | None
 
 
 @dataclass(frozen=True)
@@ -372,6 +418,7 @@ class TelemetryVerdict:
     reason: str
     at: float  # when it was issued
     of_host: bool = False  # remove all ranks on the GPU's node, or none
+    lost_share: float = 0.0  # of the time, in which the group waits for this slow rank
 
     @property
     def about_gpu(self) -> bool:
@@ -513,6 +560,7 @@ RankEvent = (
     | RankExited
     | RankFailed
     | RankFault
+    | PairTested
     | RankQuiesced
     | RankBusy
     | RankFenced
@@ -534,6 +582,10 @@ Event = (
     | OperatorEvent
     | WatchdogEvent
     | HostLost
+    | HostReturned
+    | HostAwaited
+    | LinksProbed
+    | GroupProgress
     | NodeLeaving
     | NodeReplacement
     | CopiesDropped

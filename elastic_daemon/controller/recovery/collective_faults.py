@@ -1,15 +1,50 @@
-"""Handling of faults that no process exit explains: failed or stalled collectives, and failed regroups."""
+"""Handling of faults that no process exit explains: failed or stalled collectives, and failed regroups.
 
-from dataclasses import dataclass
+A rank that reports an error is usually healthy, so blame comes from evidence. Nodes probe their links. If that finds
+nothing, ranks connect in pairs, since RDMA or NVLink can fail while TCP works (as in DLRover's node check). Without
+any evidence, a rank is only parked on trial.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.rank_starts import CapacityManager
 from elastic_daemon.controller.capacity.verdicts import SuspectTracker
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.membership import MEMBER_STATES, RankRecord, RankState
-from elastic_daemon.controller.recovery.record import Fault, FaultResponse, Recovery
+from elastic_daemon.controller.membership import RankRecord, RankState
+from elastic_daemon.controller.recovery.link_graph import choose_removal, pair_up
+from elastic_daemon.controller.recovery.parking import Parking
+from elastic_daemon.controller.recovery.record import Fault, Recovery
 from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
 from elastic_daemon.controller.state import COMPUTING_PHASES, ControllerState, Phase
+
+PAIR_ROUNDS: Final = 3
+"""After the second failed regroup or fault in a row. A faulty rank then fails with two healthy partners."""
+
+
+@dataclass
+class _PairTests:
+    """The rounds before the regroup of `epoch`."""
+
+    epoch: int
+    rounds_left: int = PAIR_ROUNDS
+    pending: dict[int, tuple[int, int]] = field(default_factory=dict)  # the pair of each rank that has yet to answer
+    failed: dict[tuple[int, int], str] = field(default_factory=dict)
+
+    def next_round(self, members: Sequence[int], number: int) -> list[tuple[int, int]]:
+        """Return no pair at the end. Two ranks that fail only together try again, since the fault may have ended."""
+        self.rounds_left -= 1
+        if self.rounds_left >= 0:
+            return pair_up(members, number)
+        failures = Counter(rank for pair in self.failed for rank in pair)
+        repeated = [
+            pair for pair in self.failed if self.rounds_left == -1 and failures[pair[0]] == failures[pair[1]] == 1
+        ]
+        self.failed = {pair: error for pair, error in self.failed.items() if pair not in repeated}
+        return repeated
 
 
 @dataclass
@@ -20,6 +55,12 @@ class CollectiveFaultHandler:
     _suspects: SuspectTracker
     _capacity: CapacityManager
     _coordinator: RecoveryCoordinator
+    _parking: Parking
+    _pairs: _PairTests | None = None
+    _round: int = 0
+
+    def __post_init__(self) -> None:
+        self._coordinator.may_regroup = self._gather_evidence
 
     def on_fault(self, event: p.RankFault, record: RankRecord) -> None:
         core = self._core
@@ -30,8 +71,10 @@ class CollectiveFaultHandler:
                 core.ranks.transition(record.rank, RankState.SUSPECT, core.now, event.error)
                 core.record_event("rank_fault", rank=record.rank, incarnation=record.incarnation, error=event.error)
             if self._suspects.fault is None:  # wait briefly, because a process exit may explain it
-                self._suspects.fault = Fault(core.now, record.rank, event.error)
+                culprit = record.rank if event.culprit is None else event.culprit
+                self._suspects.fault = Fault(core.now, culprit, event.error, event.culprit is not None)
                 core.arm(Deadline.FAULT_GRACE, core.policy.fault_grace_s)
+                self._parking.probe_links()
 
     def on_standstill(self, event: p.Standstill) -> None:
         """Fence the group. Ranks that are only waiting respond, which exposes a hung rank."""
@@ -48,21 +91,26 @@ class CollectiveFaultHandler:
         self.resolve_pending()
 
     def resolve_pending(self) -> None:
-        """Regroup the same members after an unexplained fault, or escalate if the fault streak is too long."""
+        """Regroup after an unexplained fault, without a rank that has cost too much."""
         core, coordinator, fault = self._core, self._coordinator, self._suspects.fault
         if fault is None:
             return
-        response = coordinator.fault_streak.record_fault(fault.rank, may_exclude=core.can_spare(1))
+        fail_requests = coordinator.fault_streak.record_fault()
+        is_stuck = coordinator.fault_streak.length > 1
+        if Deadline.PROBE not in core.deadlines and self._parking.broken_since is None:  # or a link may be to blame
+            last = coordinator.last_report
+            regroup_s = last.seconds["total"] - last.seconds["detect"] if last and last.has_fault else 0.0
+            rank = self._parking.charge_fault(fault, core.policy.fault_grace_s + min(regroup_s, 1.0), is_stuck)
+            if rank is not None and not fail_requests and self._parking.remove_for_fault(rank, fault):
+                return
         reason = f"{core.policy.max_fault_streak} consecutive faults without a delivered token, last: {fault.reason}"
-        if response is FaultResponse.EXCLUDE:
-            culprit = coordinator.fault_streak.most_blamed(core.ranks.ids_in(*MEMBER_STATES))
-            return coordinator.exclude_ranks({culprit: reason}, kill=True)
-        fail_requests = response is FaultResponse.FAIL_REQUESTS
         cause = reason if fail_requests else fault.reason
         coordinator.begin_recovery(cause).add_fault(cause)
         if fail_requests:
             core.record_event("requests_given_up", epoch=core.epoch, reason=reason)
         coordinator.fence_new_epoch(hold=not fail_requests)
+        if coordinator.fault_streak.length == 2 and not fault.is_proven:
+            self._pairs = _PairTests(core.epoch)
 
     def on_regroup_failed(self, ranks: tuple[int, ...], error: str) -> None:
         """Retry a failed regroup, or exclude ranks if it keeps failing. `ranks` reported the error, or timed out."""
@@ -73,6 +121,9 @@ class CollectiveFaultHandler:
         recovery.record_regroup_failure(ranks)
         core.record_event("regroup_failed", epoch=core.epoch, ranks=ranks, error=error)
         joining = core.ranks.in_states(RankState.JOINING)
+        self._parking.probe_links()
+        if self._parking.broken_since is not None:  # no rank is at fault, and the links may return
+            return coordinator.fence_new_epoch()
         if recovery.failed_regroups > 1 and 0 < len(joining) < len(core.ranks.members):
             # The other members have worked together before, and growing is not worth a longer pause.
             reasons = {record.rank: f"could not join: {error}" for record in joining}
@@ -90,6 +141,49 @@ class CollectiveFaultHandler:
         coordinator.fence_new_epoch()
         if recovery.failed_regroups > 1:  # without a backoff, a brief network outage would cost one rank after another
             core.arm(Deadline.REGROUP_RETRY, core.policy.backoff(min(recovery.failed_regroups, limit - 1) - 1))
+            self._pairs = _PairTests(core.epoch)
+
+    # Evidence
+
+    def _gather_evidence(self) -> bool:
+        """Return whether the members, which have all parked, may regroup now. Otherwise a result leads here again."""
+        core, tests, recovery = self._core, self._pairs, self._coordinator.recovery
+        has_failed = recovery is not None and recovery.failed_regroups > 0
+        if Deadline.PAIRS in core.deadlines or (has_failed and Deadline.PROBE in core.deadlines):
+            return False
+        members = [record.rank for record in core.ranks.members]
+        if tests is None or tests.epoch != core.epoch or len(members) < 3 or not core.can_spare(1):
+            return True
+        if pairs := tests.next_round(members, self._round + 1):
+            self._round += 1
+            tests.pending = {rank: pair for pair in pairs for rank in pair}
+            core.arm(Deadline.PAIRS, 2 * core.policy.regroup_timeout_s)
+            for rank, pair in tests.pending.items():
+                core.emit(p.ConnectPair(rank, core.epoch, self._round, pair, core.policy.regroup_timeout_s))
+            return False
+        self._pairs = None
+        culprits = choose_removal(tests.failed, {rank: core.costs.worth(rank) for rank in members})
+        has_passed = len(tests.failed) < PAIR_ROUNDS * (len(members) // 2)  # or the cause is one that all share
+        if not (culprits and has_passed and core.can_spare(len(culprits))):
+            return True
+        reasons = {
+            rank: f"it cannot connect to rank {sum(pair) - rank}: {error}"
+            for pair, error in tests.failed.items()
+            for rank in culprits.intersection(pair)
+        }
+        for rank, reason in reasons.items():
+            core.charge_absent(rank, PAIR_ROUNDS * core.policy.regroup_timeout_s, reason)
+        self._coordinator.exclude_ranks(reasons, kill=True, in_regroup=True)  # NCCL chooses its paths once per process
+        return False
+
+    def on_pair_tested(self, event: p.PairTested) -> None:
+        tests = self._pairs
+        if tests is not None and event.serial == self._round and (pair := tests.pending.pop(event.rank, None)):
+            if event.error is not None:
+                tests.failed[pair] = event.error
+            if not tests.pending:
+                self._core.deadlines.disarm(Deadline.PAIRS)
+                self._coordinator.regroup_if_ready()
 
     def _pick_ranks_to_exclude(self, recovery: Recovery) -> list[int]:
         """Return the most often blamed member, or more ranks if removing them one by one would take minutes.

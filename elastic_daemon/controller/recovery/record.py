@@ -18,11 +18,12 @@ class RecoveryPhase(StrEnum):
 
 
 class Fault(NamedTuple):
-    """The first fault of an epoch. `rank` is the rank that reported it, or None if it concerns the whole group."""
+    """The first fault of an epoch. `rank` is the one that it counts against, or None for the whole group."""
 
     at: float
     rank: int | None
     error: str
+    is_proven: bool = False  # otherwise `rank` has only reported it first
 
     @property
     def reason(self) -> str:
@@ -107,49 +108,24 @@ class Recovery:
         return RecoveryReport(epoch, kind, numbers, self.cause, seconds, requests, is_scale_down, self.has_fault)
 
 
-class FaultResponse(StrEnum):
-    REGROUP = "regroup"
-    EXCLUDE = "exclude"
-    FAIL_REQUESTS = "end requests"
-
-
 class FaultStreak:
-    """Counts consecutive faults with no process exit and no delivered token, which another regroup will not fix.
-
-    The cause may be a rank that keeps losing its connections, or a request that breaks every step, and the controller
-    cannot distinguish them. After `limit` faults it first excludes a rank, which loses no request. If that does not
-    help, it fails the requests in flight. The two responses alternate until a token is delivered.
-    """
+    """Counts consecutive faults with no process exit and no delivered token. A request may break every step."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._length = 0
-        self._blame: Counter[int] = Counter()
+        self.length = 0
         self._in_flight = self._delivered = self._delivered_before = 0
-        self._excluded = False
 
     def on_frontend_synced(self, in_flight: int, delivered: int) -> None:
         self._in_flight, self._delivered = in_flight, delivered
 
     def reset(self) -> None:
-        self._length = 0
-        self._blame.clear()
+        self.length = 0
 
-    def record_fault(self, rank: int | None, may_exclude: bool) -> FaultResponse:
-        """Count a fault that `rank` reported first, and return the response to it."""
-        if self._in_flight == 0 or self._delivered != self._delivered_before:
+    def record_fault(self) -> bool:
+        """Return whether the requests in flight must be given up."""
+        if self._in_flight == 0 or self._delivered != self._delivered_before or self.length >= self._limit:
             self.reset()
-            self._excluded = False
         self._delivered_before = self._delivered
-        self._length += 1
-        if rank is not None:
-            self._blame[rank] += 1
-        if self._length < self._limit:
-            return FaultResponse.REGROUP
-        self._length = 0
-        self._excluded = may_exclude and not self._excluded
-        return FaultResponse.EXCLUDE if self._excluded else FaultResponse.FAIL_REQUESTS
-
-    def most_blamed(self, members: Iterable[int]) -> int:
-        """Return the member that most often reported first. The highest id breaks ties."""
-        return max(members, key=lambda rank: (self._blame[rank], rank))
+        self.length += 1
+        return self.length >= self._limit

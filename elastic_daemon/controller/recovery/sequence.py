@@ -5,7 +5,7 @@
 The first group skips the fence, because newly started ranks are already parked.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from elastic_daemon.controller import protocol as p
@@ -27,6 +27,7 @@ EPOCH_DEADLINES = (
     Deadline.FIRST_PARKED,
     Deadline.REGROUP,
     Deadline.REGROUP_RETRY,
+    Deadline.PAIRS,
     Deadline.FRONTEND_SYNC,
     Deadline.FAULT_GRACE,
     Deadline.HOLD,
@@ -70,6 +71,8 @@ class RecoveryCoordinator:
         self._fence_extended_at: float | None = None  # when indispensable ranks first missed the fence timeout
         self._busy_extended: set[int] = set()  # incarnations whose fence timeout was extended by `RankBusy`
         self._has_served = False  # under a previous controller
+        self._cut_off: dict[int, p.Identity] = {}  # by rank: those that were lost with their node, and may still run
+        self.may_regroup: Callable[[], bool] = lambda: True  # called when all members have parked
 
     # Adding ranks
 
@@ -143,6 +146,23 @@ class RecoveryCoordinator:
             ranks.transition(record.rank, RankState.JOINING, self._core.now)
         self.fence_new_epoch()
 
+    def on_host_lost(self, event: p.HostLost) -> None:
+        lost = {identity[0]: identity for identity in event.ranks if self._core.is_current(identity)}
+        self._cut_off |= lost
+        self.exclude_ranks(dict.fromkeys(lost, event.status))
+
+    def adopt_ranks(self, ranks: Iterable[p.Identity]) -> list[int]:
+        """Take back the ranks of a node that was only cut off, unless they have been replaced. Return those taken."""
+        core, adopted = self._core, []
+        for rank, incarnation in ranks:
+            is_latest = self._cut_off.get(rank) == (rank, incarnation) and core.ranks[rank].incarnation == incarnation
+            if is_latest and self._capacity.resume_start(core.ranks[rank]):
+                core.record_event("rank_adopted", rank=rank, incarnation=incarnation)
+                adopted.append(self._cut_off.pop(rank)[0])
+            elif not core.is_current((rank, incarnation)):
+                core.emit(p.KillRank(rank, incarnation, "it is no longer wanted there", dump_stacks=False))
+        return adopted
+
     def restore(
         self, dead: Mapping[int, str], joining: Collection[int], loading: Iterable[int], has_served: bool
     ) -> None:
@@ -208,13 +228,38 @@ class RecoveryCoordinator:
                 device_error=device_error,
                 in_regroup=in_regroup,
             )
+        if lost_members:
+            self.fault_streak.reset()
+        self._regroup_without(lost_members, reasons, detected_at)
+
+    def park_ranks(self, reasons: Mapping[int, str]) -> None:
+        """Take ranks out of the group, and keep their processes. One that was about to leave anyway is killed."""
+        core, members = self._core, []
+        leaving = {rank: reasons[rank] for rank in core.ranks.ids_in(RankState.DRAINING) & reasons.keys()}
+        for rank in sorted(reasons.keys() - leaving.keys()):
+            if (record := core.ranks[rank]).state in MEMBER_STATES:
+                members.append(record.identity)
+                core.doubt_steps_of(record.identity)
+                core.emit(p.RankParked(record.incarnation))
+            core.ranks.transition(rank, RankState.PARKED, core.now, reasons[rank])
+            core.record_event("rank_parked", rank=rank, incarnation=record.incarnation, reason=reasons[rank])
+        if leaving:
+            self.exclude_ranks(leaving, kill=True, dump_stacks=False)
+        else:
+            self._regroup_without(members, reasons)
+        for rank, _ in members if core.phase is not Phase.ABORTING else ():
+            core.emit(p.Fence(rank, core.epoch))  # or it would wait in its collective
+
+    def _regroup_without(
+        self, lost_members: Collection[p.Identity], reasons: Mapping[int, str], detected_at: float | None = None
+    ) -> None:
+        core = self._core
         if core.phase is Phase.ABORTING:
             core.publish()
         elif core.phase is Phase.STOPPING and lost_members and not core.has_enough_members:
             self._shutdown.abort_requests("too few ranks remain to finish the running requests")
         elif lost_members:
             cause = "; ".join(f"rank {rank}: {reason}" for rank, reason in reasons.items())
-            self.fault_streak.reset()
             self.begin_recovery(cause, detected_at).add_fault(cause, lost_members)
             if core.phase is Phase.UNAVAILABLE:
                 core.ranks.next_epoch()
@@ -294,7 +339,14 @@ class RecoveryCoordinator:
             self._fence_extended_at = since
             return self._rearm_fence(ranks, min(until, core.now + FENCE_RECHECK_S))
         reason = f"did not respond to the fence within {self.fence_timeout_s + core.now - since:.3g} s"
+        for rank in ranks:
+            core.charge_absent(rank, self.fence_timeout_s, reason)
         self.exclude_ranks(dict.fromkeys(ranks, reason), kill=True)
+
+    def on_host_awaited(self) -> None:
+        core = self._core
+        due = core.now + self.fence_timeout_s
+        self._rearm_fence([rank for rank, at in core.deadlines.by_rank(Deadline.FENCE).items() if at < due], due)
 
     def _rearm_fence(self, ranks: Iterable[int], at: float) -> None:
         for rank in ranks:
@@ -302,7 +354,7 @@ class RecoveryCoordinator:
 
     def on_fenced(self, event: p.RankFenced) -> None:
         deadlines = self._core.deadlines
-        if self._core.phase is not Phase.FENCING:
+        if self._core.phase is not Phase.FENCING or self._core.ranks[event.rank].state not in MEMBER_STATES:
             return
         if error := self._experts.check_expert_map(event.expert_map):
             return self.exclude_ranks({event.rank: error}, kill=True)
@@ -324,7 +376,8 @@ class RecoveryCoordinator:
     def regroup_if_ready(self) -> None:
         """End the fence phase if all members have parked, and any backoff after a failed regroup has expired."""
         deadlines = self._core.deadlines
-        if Deadline.FENCE not in deadlines and Deadline.REGROUP_RETRY not in deadlines:
+        is_parked = self._core.phase is Phase.FENCING and Deadline.FENCE not in deadlines
+        if is_parked and self.may_regroup() and Deadline.REGROUP_RETRY not in deadlines:
             self._regroup()
 
     def _regroup(self) -> None:

@@ -113,6 +113,7 @@ class Failover:
             distrusted_since=core.distrusted_since,
             weights=core.weights.digest,
             shared_states=self._experts.shared_states,
+            removals=core.costs.save(),
         )
 
     def _build_rank_snapshot(self, record: RankRecord) -> p.RankSnapshot:
@@ -127,6 +128,7 @@ class Failover:
             began=record.since if is_starting else None,
             corruption_serial=self._corruption.serials.get(record.identity),
             checked_steps=self._core.steps.checked.get(record.identity),
+            parked=record.reason if record.state is RankState.PARKED else None,
         )
 
     def restore(
@@ -143,6 +145,7 @@ class Failover:
         core.distrusted_since, core.weights.digest = snapshot.distrusted_since, snapshot.weights
         self._experts.shared_states = snapshot.shared_states
         self._autoscaler.restore(snapshot.autoscale)
+        core.costs.restore(snapshot.removals, core.now, core.policy)
         if snapshot.ended is not None:
             return self._shutdown.exit(*snapshot.ended)
         if snapshot.closed and snapshot.stop_by is not None:
@@ -200,5 +203,7 @@ class Failover:
         if ready:
             core.ranks.transition(saved.rank, RankState.STANDBY, core.now)
             self._experts.layouts[saved.rank] = saved.layout
+            if saved.parked is not None:
+                core.ranks.transition(saved.rank, RankState.PARKED, core.now, saved.parked)
         else:
             core.arm(Deadline.RANK_START, core.policy.start_timeout_s, saved.rank)

@@ -159,7 +159,9 @@ class OperationManager:
             if capacity.gpus.num_missing(rank) and capacity.gpus.can_assign_full_tp(rank, self._core.now):
                 self._report_result(operation, OperationState.DONE, f"rank {rank} is restarting on all its GPUs")
                 return self._coordinator.exclude_ranks({rank: "restarting with the full TP size"}, kill=True)
-            return self._report_result(operation, OperationState.DONE, f"rank {rank} is already running")
+            is_parked = self._core.ranks.get_state(rank) is RankState.PARKED
+            outcome = "returns as soon as its links work" if is_parked else "is already running"
+            return self._report_result(operation, OperationState.DONE, f"rank {rank} {outcome}")
         capacity.request_start(rank)
         capacity.start_missing_ranks()
         outcome = "waits for a usable GPU" if rank in capacity.waiting_for_gpu else "is restarting"
@@ -374,6 +376,8 @@ class OperationManager:
         capacity.wanted = wanted
         for rank in absent:
             capacity.request_start(rank)
+        for rank in self._core.ranks.ids_in(RankState.PARKED):
+            self._core.costs.forget(rank)
         capacity.start_missing_ranks()
         # Left-out ranks are retired only on success, so that after a rollback they stay out and keep their GPUs.
         self._retire_ranks(leaving - capacity.left_out.keys())

@@ -69,6 +69,8 @@ from elastic_daemon.wire.frontend_messages import ListResponses, Membership, Res
 
 log = structlog.get_logger(__name__)
 
+MIN_STALL_TIMEOUT_S = 5.0
+"""A short hold timeout must not fail a long step."""
 MAX_LISTED_RESPONSES = 100
 REPEATED_CULPRIT_REASON = f"the same request has crashed ranks within the last {REMEMBERED_S / 60:g} minutes"
 
@@ -186,6 +188,14 @@ class ElasticClient(ZmqEngineClient):
 
     def mark_progress(self) -> None:
         distrust.mark_progress(self.ledger.entries, time.time())
+
+    def find_overdue(self) -> list[str]:
+        """Return the requests that have waited out the hold timeout for a group that finishes no step."""
+        timeout_s = max(self.availability.hold_timeout_s, MIN_STALL_TIMEOUT_S)
+        if self.stalled_s <= timeout_s:
+            return []
+        arrived_before = time.time() - timeout_s
+        return [entry.request_id for entry in self.ledger.entries if entry.request.arrival_time < arrived_before]
 
     @property
     def unconfirmed(self) -> list[str]:

@@ -42,6 +42,7 @@ class ZmqEngineClient(BaseEngineClient):
         self.ctx = zmq.asyncio.Context(context)
         self.input_socket = make_zmq_socket(self.ctx, input_address, zmq.ROUTER, bind=True)
         self.input_socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
+        self.input_socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # the old connection of a rank that was cut off may linger
         self.resources.input_socket = self.input_socket
         self.resources.output_socket = make_zmq_socket(self.ctx, output_address, zmq.PULL)
         self.encoder, self.decoder = MsgpackEncoder(), MsgpackDecoder(EngineCoreOutputs)

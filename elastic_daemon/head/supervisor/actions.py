@@ -54,8 +54,12 @@ class ActionExecutor:
         match action:
             case p.Quiesce() | p.Fence() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts():
                 links.ranks.send(action)
-            case p.CheckIntegrity():
+            case p.CheckIntegrity() | p.ConnectPair():
                 links.ranks.send(action)
+            case p.ProbeLinks():
+                links.nodes.probe_links(action)
+            case p.RankParked():
+                links.frontend.report_parked(action.incarnation)
             case p.CheckFinished():
                 links.frontend.report_check_finished(action)
             case p.StartRank():

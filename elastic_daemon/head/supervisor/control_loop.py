@@ -35,7 +35,7 @@ class PendingEvents:
         self._added = asyncio.Event()
 
     def add(self, event: p.Event) -> None:
-        if isinstance(event, p.LoadSampled):  # it would be stale
+        if isinstance(event, p.LoadSampled | p.GroupProgress):  # it would be stale
             return
         if isinstance(event, p.GpusSeen):  # an earlier list would remove GPUs that the controller starts with
             self._events = [event if isinstance(other, p.GpusSeen) else other for other in self._events]

@@ -116,6 +116,7 @@ def update_policy(policy: Policy, settings: Settings) -> Policy:
         hold_timeout_s=settings.hold_timeout,
         restore=settings.restore is RestoreMode.AUTO,
         respread=settings.respread is RespreadMode.AUTO,
+        drain_slow_ranks=settings.drain_slow_ranks,
         autoscale=make_autoscale_config(settings),
     )
 

@@ -45,6 +45,11 @@ class VerdictBody(_Body):
         return self.gpu if self.gpu is not None else f"rank {self.rank}, incarnation {self.incarnation}"
 
     @property
+    def lost_share(self) -> float:
+        details = (item.get("detail", {}) for item in self.evidence if item.get("active"))
+        return 1 - 1 / max([1.0, *(float(detail.get("slowdown", 1.0)) for detail in details)])
+
+    @property
     def description(self) -> str:
         """A summary such as "xid 79: GPU has fallen off the bus"."""
         text = ": ".join(filter(None, ((self.signal or "").replace(":", " "), self.reason))) or self.verdict.value

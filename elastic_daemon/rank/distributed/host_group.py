@@ -114,6 +114,11 @@ class HostProcessGroup:
         yield
         self._page.complete(kind)
 
+    def find_culprit(self) -> int | None:
+        """Return the position of the member that has broken its connections: one peer's, or else this rank's own."""
+        closed = self._mesh.find_closed_peers()
+        return self._group_rank if self.aborted or len(closed) > 1 else next(iter(closed), None)
+
     def abort(self) -> int:
         """Break all connections and return how many were open. Thread-safe and idempotent."""
         self.aborted = True

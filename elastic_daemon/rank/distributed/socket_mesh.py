@@ -66,6 +66,15 @@ class SocketMesh:
         except OSError as error:
             raise PeerLost(f"a connection to a peer failed: {error.strerror or error}") from error
 
+    def find_closed_peers(self) -> list[int]:
+        """Return the peers whose connections have ended. Healthy ones keep theirs open until the fence."""
+        poll = select.poll()
+        with self._close_lock:
+            peers = {fd: peer for peer, sock in self._sockets.items() if (fd := sock.fileno()) >= 0}
+            for fd in peers:
+                poll.register(fd, select.POLLRDHUP)
+            return [peers[fd] for fd, _ in poll.poll(0)]
+
     def _send(self, peer: int, data: memoryview) -> int:
         """Send as much as fits without blocking, and return the number of bytes."""
         try:

@@ -40,6 +40,7 @@ from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
 from elastic_daemon.node.network import RdmaPortMonitor
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import HostProcessGroup, find_peer_lost
+from elastic_daemon.rank.distributed.pair_check import exchange_and_close
 from elastic_daemon.rank.distributed.store_client import StoreClient
 from elastic_daemon.rank.engine.block_hashes import can_replace_hashes, make_block_hasher
 from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks, open_host_copies
@@ -161,6 +162,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._quiescing = False
         self._quiesced_cleanly = False  # all shards finished all steps, so the fence needs no rollback
         self.epoch = 0
+        self._members: tuple[int, ...] = ()
         self.plan = get_rank_plan(config)
         self._adapters = AdapterVersions(self.plan)
         self._identity: p.Identity = (self.plan.rank, incarnation)
@@ -356,10 +358,8 @@ class ElasticEngineCore(DPEngineCoreProc):
                     self._handle_call(instruction)
                 case p.Fence():
                     self._instructions.put(instruction)  # `park` responds to it
-                case p.Quiesce() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts() | p.CheckIntegrity():
-                    pass  # meant for the epoch that is ending
                 case _:
-                    assert_never(instruction)
+                    pass  # meant for the epoch that is ending
 
     @contextlib.contextmanager
     def log_error_detail(self, scheduler_output: SchedulerOutput) -> Iterator[None]:
@@ -377,12 +377,14 @@ class ElasticEngineCore(DPEngineCoreProc):
         return self._fence.epoch > self.epoch
 
     def _report_fault(self, error: str) -> None:
-        self._control.send(p.RankFault(*self._identity, self.epoch, error))
+        position = None if self.dp_group is None else self.dp_group.find_culprit()
+        culprit = None if position is None else self._members[position]
+        self._control.send(p.RankFault(*self._identity, self.epoch, error, culprit))
 
     def delay_fault_report(self) -> None:
         """Wait briefly before reporting a lost peer, unless this rank aborted its own connections.
 
-        The supervisor blames the first reporter, so the faulty rank's report or exit should reach it first.
+        Where no connection shows the culprit, the fault counts against the first reporter.
         """
         group, deadline = self.dp_group, time.monotonic() + FAULT_REPORT_DELAY_S
         while group is not None and not (group.aborted or self.is_fenced) and time.monotonic() < deadline:
@@ -546,6 +548,9 @@ class ElasticEngineCore(DPEngineCoreProc):
                     self._control.send(p.RankFenced(*self._identity, epoch, expert_map))
                 case p.Regroup():
                     joined = epoch if self._regroup(instruction) else 0
+                case p.ConnectPair():
+                    error = self._connect_pair(instruction)
+                    self._control.send(p.PairTested(*self._identity, epoch, instruction.serial, error))
                 case p.Resume():
                     if epoch == joined and not self.integrity.is_corrupted:
                         return self._start_epoch(epoch)
@@ -553,6 +558,23 @@ class ElasticEngineCore(DPEngineCoreProc):
                     pass  # only meant for serving ranks
                 case _:
                     assert_never(instruction)
+
+    def _connect_pair(self, test: p.ConnectPair) -> str | None:
+        """Return the error, if any. On GPUs, connecting runs each kind of collective."""
+        deadline, prefix = time.monotonic() + test.timeout_s, f"epoch/{test.epoch}/pair/{test.serial}/{test.pair[0]}"
+
+        def is_aborted() -> bool:
+            return self._fence.epoch > test.epoch or time.monotonic() > deadline
+
+        try:
+            store, position = self._store.get_store(is_aborted), test.pair.index(self.plan.rank)
+            connections = self.worker.connect(store, prefix, position, 2, is_aborted, self._page)
+            exchange_and_close(connections, self.vllm_config.device_config.device, is_aborted)
+        except PeerLost as error:
+            return str(error)
+        finally:
+            self.worker.release()
+        return None
 
     def _regroup(self, plan: p.Regroup) -> bool:
         """Load missing experts, join the new group, and report the result. Return True on success."""
@@ -579,7 +601,7 @@ class ElasticEngineCore(DPEngineCoreProc):
                 self._store.get_store(is_aborted), f"epoch/{epoch}", group_rank, group_size, is_aborted, self._page
             )
             self.worker.join_group(connections, placement, plan.hosts, plan.tokens)
-            self.dp_group = connections.host
+            self._members, self.dp_group = placement.ranks, connections.host
             self.dp_rank, self.dp_size = group_rank, group_size
         except PeerLost as error:
             self._page.set_phase(Phase.PARKED)
@@ -638,7 +660,7 @@ class ElasticEngineCore(DPEngineCoreProc):
                         self.engines_running = True  # no wake-up needed: every rank gets this instruction
                 case p.CheckIntegrity():
                     self.integrity.submit(instruction)
-                case p.Fence() | p.Regroup() | p.Resume():
+                case p.Fence() | p.Regroup() | p.Resume() | p.ConnectPair():
                     self._instructions.put(instruction)
                 case _:
                     assert_never(instruction)

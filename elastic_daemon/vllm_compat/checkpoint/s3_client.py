@@ -3,10 +3,15 @@
 Use this only in a fork: boto3 starts threads, and ranks should not inherit its credentials.
 """
 
+import hashlib
+import io
 import logging
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from elastic_daemon.checkpoint.identity import METADATA_FILES, WEIGHT_FILES, matches_any
@@ -58,7 +63,7 @@ class S3Prefix:
             options["signature_version"] = UNSIGNED
         endpoint = os.environ.get("RUNAI_STREAMER_S3_ENDPOINT") or None
         self._client = boto3.Session().client("s3", endpoint_url=endpoint, config=Config(**options))
-        self._etag = ""
+        self._etags: dict[str, str] = {}
         self._client.meta.events.register("before-parameter-build.s3.GetObject", self._require_etag)
 
     def list_files(self) -> dict[str, S3Object]:
@@ -77,16 +82,30 @@ class S3Prefix:
 
     def download(self, name: str, listed: S3Object, file: BinaryIO) -> None:
         """Write the listed version of an object to `file`, or fail."""
-        self._etag = listed.etag
+        self._etags[self._prefix + name] = listed.etag
         self._client.download_fileobj(self._bucket, self._prefix + name, file, Config=self._transfer)
         if file.seek(0, os.SEEK_END) != listed.size:
             raise StartError(CHANGED_MESSAGE)
 
+    def is_damaged(self, name: str, objects: Mapping[str, S3Object], path: Path) -> bool:
+        """Compare a download with its ETag, if that is an MD5. The smallest object shows whether this store's are."""
+        hashed = {key: listed for key, listed in objects.items() if re.fullmatch(r'"?[0-9a-f]{32}"?', listed.etag)}
+        with path.open("rb") as file:
+            if name not in hashed or _md5(file) in hashed[name].etag:
+                return False
+        smallest = min(hashed, key=lambda key: hashed[key].size)
+        head = self._client.head_object(Bucket=self._bucket, Key=self._prefix + name)
+        sample = self._client.get_object(Bucket=self._bucket, Key=self._prefix + smallest)["Body"].read()
+        return "kms" not in head.get("ServerSideEncryption", "") and _md5(io.BytesIO(sample)) in hashed[smallest].etag
+
     def _require_etag(self, params: dict[str, Any], **_: Any) -> None:
         """boto3 would take whichever version is current when it starts on an object."""
-        params["IfMatch"] = self._etag
-        if not self._etag.strip('"'):
-            del params["IfMatch"]
+        if etag := self._etags.get(params["Key"], "").strip('"'):
+            params["IfMatch"] = f'"{etag}"'
+
+
+def _md5(file: io.BufferedReader | io.BytesIO) -> str:
+    return hashlib.file_digest(file, partial(hashlib.md5, usedforsecurity=False)).hexdigest()
 
 
 def _read_switch(name: str) -> bool | None:

@@ -60,9 +60,10 @@ class Snapshot(msgspec.Struct, frozen=True):
         return self.commit.startswith(revision) or self.listing.startswith(revision[:LISTING_DIGITS])
 
     def find_changes(self, objects: Objects) -> list[str]:
-        """Return the files that the store now lists differently."""
+        """Return the files that the store now lists differently. Those with only a new date come last."""
         names = {*self.objects, *(name for name in objects if matches_any(name, METADATA_FILES))}
-        return sorted(name for name in names if objects.get(name) != self.objects.get(name))
+        changed = sorted(name for name in names if objects.get(name) != self.objects.get(name))
+        return sorted(changed, key=lambda name: objects.get(name, ())[:2] == self.objects.get(name, ())[:2])
 
 
 def name_listing(objects: Objects) -> str:
@@ -112,6 +113,9 @@ def download_files(source: S3Source, objects: Objects, names: Iterable[str], con
                     with downloading:
                         prefix.download(name, objects[name], file)
                     os.fsync(file.fileno())
+                if prefix.is_damaged(name, objects, partial):
+                    partial.unlink()
+                    raise StartError(f"{name} was damaged in transit: it does not have the MD5 that the store lists")
                 _link(known, partial.replace(partial.with_name(hash_blob(partial))))
             _link(source.directory / name, repo_dir / "blobs" / known.readlink().name)
 

@@ -23,6 +23,7 @@ import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
 4. The zygote tries the result, in `configure_model` of `node/zygote/model.py`.
    - The front end can start: `frontend/dry_run.py`, `frontend/middleware/direct_routes.py`.
    - Every patch has its target: `patches/registry.py`.
+   - `--revision` can be honored: `vllm_compat/checkpoint/pinning.py`.
    - The checkpoint is complete: `vllm_compat/checkpoint/completeness.py`.
 5. The supervisor checks what depends on the model's size.
    - The slots suffice at the autoscaler's minimum: `head/supervisor/start_policy.py`.

@@ -83,7 +83,7 @@ def kill(cluster, title):
     os.kill(cluster.find_processes(title)[0], signal.SIGKILL)
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_requests_keep_their_version_through_a_replacement_an_unload_and_a_kill(versions, tmp_path):
     first, second = versions
     flags = "--data-parallel-size", "2", *LORA, "--lora-modules", f"initial={first.path}"
@@ -180,6 +180,7 @@ BROKEN = {
     "common rank": edit_tensors(lambda weight: weight[:, :-1]),
     "not a matrix": edit_tensors(lambda weight: weight[0]),
     "lora_alpha": edit_config(lora_alpha=float("inf")),
+    "scales it for rank": edit_config(r=1),
     "alpha_pattern": edit_config(alpha_pattern={"q_proj": float("nan")}),
     "$.r": edit_config(r="8"),
     "lm_head.base_layer": add_lm_head,

@@ -8,11 +8,11 @@ import socket
 import pytest
 
 from elastic_daemon.settings.schema import BUNDLED_MODEL
-from tests.chaos.worker_node import require_namespaces
 from tests.e2e.agent import Agent
 from tests.e2e.cluster import BUNDLED_COPY_FLAGS, START_TIMEOUT_S, Cluster, assert_correct_output
 from tests.support.certificates import make_hosts_key
 from tests.support.checkpoints import damage_tensor
+from tests.support.tools import require_namespaces
 
 pytestmark = pytest.mark.chaos
 

@@ -9,30 +9,28 @@ from pathlib import Path
 import httpx
 import pytest
 
+from bench.lib.worker_nodes import HOSTS_PORT, WorkerNode
 from elastic_daemon.head.master.process import SUPERVISOR_POLICY
-from tests.chaos.worker_node import WorkerNode, require_namespaces
 from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
 from tests.support.certificates import make_hosts_key
+from tests.support.tools import require_namespaces
 
 pytestmark = pytest.mark.chaos
-
-PORT = 7700
 
 
 def all_serve(cluster: Cluster) -> bool:
     return cluster.health()["status"] == "ok" and len(cluster.active()) == 4
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_node_and_link_faults_are_invisible_to_clients(tmp_path: Path, socket_dir: Path) -> None:
     require_namespaces()
     key = make_hosts_key(tmp_path / "hosts.pem")
     with WorkerNode("b", 1, key, tmp_path, ranks=2) as other:
-        listen = ("--hosts-listen", f"{other.head_address}:{PORT}", "--hosts-key", str(key), "--local-ranks", "2")
+        listen = ("--hosts-listen", f"{other.head_address}:{HOSTS_PORT}", "--hosts-key", str(key), "--local-ranks", "2")
         listen += ("--survive-hosts", "1")
-        late = threading.Timer(
-            SUPERVISOR_POLICY.hang_timeout_s + 1, other.start, (PORT,)
-        )  # waiting for a node must not look like a hung supervisor
+        # Waiting for a node must not look like a hung supervisor.
+        late = threading.Timer(SUPERVISOR_POLICY.hang_timeout_s + 1, other.start)
         late.start()
         with Cluster(socket_dir / "run", "--data-parallel-size", "4", *listen, env={"ELASTIC_RESTORE": "auto"}) as one:
             assert {row["host"] for row in one.health()["ranks"]} == {"localhost", "b"}
@@ -73,13 +71,14 @@ def test_node_and_link_faults_are_invisible_to_clients(tmp_path: Path, socket_di
             assert len(one.active()) == 2
             other.plug_in()
             one.wait_for(lambda: all_serve(one), 90)
+            assert [row["pids"] for row in one.health()["ranks"]][2:] == pids[2:]
             assert_correct_output(one)
 
             # A power failure.
             assert_correct_output(one, during=other.power_off)
             assert len(one.events("host_lost")) == 2
             other.plug_in()
-            other.start(PORT)
+            other.start()
             one.wait_for(lambda: all_serve(one), START_TIMEOUT_S)
             assert_correct_output(one)
             one.verify_experts()

@@ -1,8 +1,6 @@
 """`serve --agents ray` on a real Ray cluster."""
 
 import contextlib
-import ipaddress
-import json
 import os
 import secrets
 import signal
@@ -14,11 +12,12 @@ from pathlib import Path
 import pytest
 
 from bench.lib.process_stats import descendants
-from tests.chaos.worker_node import WorkerNode, require_namespaces
+from bench.lib.worker_nodes import WorkerNode
 from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 from tests.e2e.service_manager import wait_until
 from tests.support import proc
 from tests.support.certificates import make_hosts_key
+from tests.support.tools import require_namespaces
 
 pytestmark = [pytest.mark.chaos, pytest.mark.serial]
 
@@ -56,13 +55,9 @@ class RayCluster:
             )
 
     def start_node(self, node: WorkerNode, accelerator_type: str = "A100") -> None:
-        """Start Ray on a node, and route its traffic to the other nodes through this machine."""
-        route = subprocess.check_output(("ip", "-json", "route", "get", node.address))
-        Path(f"/proc/sys/net/ipv4/conf/{json.loads(route)[0]['dev']}/forwarding").write_text("1")
-        network = ipaddress.ip_network(f"{node.address}/16", strict=False)
         resources = f'--resources {{"accelerator_type:{accelerator_type}":1}}'  # Ray adds this for a real GPU
         command = self._command(f"--address {self.address} --node-ip-address {node.address} {resources}")
-        node.boot(f"ip route replace {network} via {node.head_address}{JOIN}", str(self._directory), *command)
+        node.boot(JOIN, str(self._directory), *command)
 
     def _command(self, arguments: str) -> list[str]:
         ray = Path(sys.executable).with_name("ray")

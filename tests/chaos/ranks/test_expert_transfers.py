@@ -11,8 +11,10 @@ from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 pytestmark = pytest.mark.chaos
 
 
-@pytest.mark.parametrize(("move", "point"), [(1, "transfer"), (2, "transfer"), (2, "commit"), (2, "done")])
-@pytest.mark.newer_vllm
+@pytest.mark.parametrize(
+    ("move", "point"),
+    [(1, "transfer"), (2, "transfer"), pytest.param(2, "commit", marks=pytest.mark.newer_vllm), (2, "done")],
+)
 def test_rank_dies_during_a_rearrangement(tmp_path: Path, move: int, point: str) -> None:
     """Rank 2 dies at the boundary, in the first or second layer that moves. Stock vLLM would serve wrong text."""
     fault = {"rank": 2, "layer": None, "point": point, "rearrangement": move}

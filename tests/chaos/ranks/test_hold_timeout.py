@@ -1,12 +1,14 @@
 """When no rank is left for longer than the hold timeout, each API route reports the error in its own format."""
 
 import asyncio
+import os
+import signal
 
 import anthropic
 import openai
 import pytest
 
-from tests.e2e.cluster import Cluster, assert_correct_output
+from tests.e2e.cluster import Cluster, assert_correct_output, run_streams
 from tests.support.messages import numbers_in
 
 pytestmark = [pytest.mark.chaos, pytest.mark.newer_vllm(slow=True)]
@@ -57,4 +59,13 @@ def test_every_route_reports_the_cause_and_the_ranks_come_back(tmp_path):
         cluster.wait_until_ok()
         assert cluster.health()["last_shrink"]["requests"] == {"kept": 0, "replayed": 0, "restarted": 0, "lost": lost}
         assert "Traceback" not in cluster.log[started:]
+        assert_correct_output(cluster)
+
+
+def test_requests_fail_when_no_step_finishes_although_nothing_has_noticed(tmp_path):
+    with Cluster(tmp_path / "run", "-dp", "2", "--hold-timeout", "1", "--watchdog", "off") as cluster:
+        pid = cluster.pid(1)
+        streams = run_streams(cluster, max_tokens=200, at_tokens=20, during=lambda: os.kill(pid, signal.SIGSTOP))
+        os.kill(pid, signal.SIGCONT)
+        assert all("--hold-timeout" in stream.error for stream in streams)
         assert_correct_output(cluster)

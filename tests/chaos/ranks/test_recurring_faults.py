@@ -22,14 +22,13 @@ def broken_links(rank: int | None) -> dict[str, str]:
     return {"ELASTIC_FAULT_LINKS": json.dumps({"rank": rank, "every_s": 0.001})}
 
 
-def test_rank_whose_links_keep_breaking_is_excluded_without_losing_requests(tmp_path: Path) -> None:
+def test_rank_whose_links_keep_breaking_is_parked_without_losing_requests(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", env=broken_links(1)) as cluster:
         assert_correct_output(cluster, max_tokens=20)
         assert cluster.active() == [0, 2, 3]
-        [excluded] = cluster.events("rank_excluded")
-        assert excluded["rank"] == 1
-        assert Policy.max_fault_streak in numbers_in(excluded["reason"])
-        assert any(fault["error"] in excluded["reason"] for fault in cluster.events("rank_fault"))
+        [parked] = cluster.events("rank_parked")
+        assert parked["rank"] == 1 and not cluster.events("rank_excluded")
+        assert any(fault["error"] in parked["reason"] for fault in cluster.events("rank_fault"))
         cluster.verify_experts()
         assert_correct_output(cluster, max_tokens=20)
 

@@ -63,6 +63,21 @@ def localize(url, *flags, commit="", **options):
     return args, cache.localize(args, commit)
 
 
+def test_a_download_that_is_damaged_in_transit_is_not_kept(url, monkeypatch):
+    def damage(self, name, listed, file, original=S3Prefix.download):
+        original(self, name, listed, file)
+        if name == "1.safetensors":
+            file.seek(0)
+            file.write(b"x")
+            file.flush()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(S3Prefix, "download", damage)
+        with pytest.raises(StartError, match=r"1\.safetensors"):
+            localize(url)
+    assert read(localize(url)[0].model) == FILES
+
+
 def advised(message):
     """Return the flag that a message ends with."""
     return str(message).split()[-2:]

@@ -9,7 +9,7 @@ from tests.e2e.cluster import Cluster
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_one_key_cannot_test_what_another_has_sent(tmp_path):
     flags = ("--data-parallel-size", "1", "--survive-losses", "0", "--api-key", "first", "--api-key", "second")
     with Cluster(tmp_path / "run", *flags) as cluster:

@@ -11,7 +11,7 @@ import pytest
 from elastic_daemon.frontend.middleware.json_body import LARGE_BODY_BYTES
 from tests.e2e.cluster import under_load
 
-pytestmark = [pytest.mark.e2e, pytest.mark.newer_vllm]
+pytestmark = [pytest.mark.e2e, pytest.mark.newer_vllm(slow=True)]
 
 QUESTION = "add 384 + 729 ="
 PARTS = [{"role": "user", "content": [{"type": "text", "text": QUESTION}]}]

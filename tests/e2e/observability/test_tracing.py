@@ -80,7 +80,7 @@ def traced(receiver: Receiver, tmp_path_factory: pytest.TempPathFactory) -> Iter
         yield cluster
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_spans_of_both_attempts_are_linked(traced: Cluster, receiver: Receiver) -> None:
     traced.wait_for(lambda: len(receiver.named("llm_request")) >= 16 and len(receiver.named("POST /v1/")) >= 16)
     attempts = receiver.named("attempt")

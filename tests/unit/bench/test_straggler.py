@@ -12,11 +12,12 @@ from typing import Any
 import psutil
 import pytest
 
-from bench.faults.straggler import SLOWDOWN, read_stragglers, run_straggler_trial, throttle_process
+from bench.faults.straggler import RUNNING_S, SLOWDOWN, read_stragglers, run_straggler_trial
 from bench.gpu_drill import scenarios
 from bench.gpu_drill.gpu_faults import run_on_gpu
 from bench.gpu_drill.results import REFUSED, PartResult
 from bench.gpu_drill.session import DrillConfig
+from bench.lib.noise import throttle_process
 from elastic_daemon.errors import ElasticError
 from watchdog.status import write_status
 
@@ -41,7 +42,7 @@ def test_throttled_process_is_slowed_and_then_continues() -> None:
 
 
 async def throttle_for_a_second(pid: int) -> None:
-    async with throttle_process(pid):
+    async with throttle_process(pid, (SLOWDOWN - 1) * RUNNING_S, RUNNING_S):
         await asyncio.sleep(1.0)
 
 

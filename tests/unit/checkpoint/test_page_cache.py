@@ -89,7 +89,7 @@ async def test_no_node_prefetches_before_it_is_needed():
 async def test_only_a_node_with_ranks_prefetches(make_node, monkeypatch, local_ranks):
     read = []
     monkeypatch.setattr(page_cache, "prefetch_checkpoint", lambda *arguments: read.append(arguments))
-    node = await make_node(local_ranks=local_ranks, hosts_listen="10.0.0.1:7700", hosts_key="hosts.pem")
+    node = await make_node(local_ranks=local_ranks, hosts_listen="127.0.0.1:7700", hosts_key="hosts.pem")
     node.handle(PrefetchCheckpoint())
     await node._tasks.drain(30)
     assert bool(read) is bool(local_ranks)

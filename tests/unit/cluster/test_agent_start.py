@@ -40,7 +40,8 @@ def on_eight_gpus(ranks, monkeypatch, tmp_path, visible=None):
     monkeypatch.setattr("elastic_daemon.node.node.query_gpus", AsyncMock(return_value=listed))
     monkeypatch.setattr(agent, "ZygoteProcess", Mock())
     runtime = Mock(path=tmp_path, stable_path=tmp_path, kv_pool_dir=tmp_path / "kv-pool")
-    return agent.Agent(agent.AgentConfig("b", "0.1.0", Device.CUDA, ranks, "lo"), runtime, Mock(), Mock(), Mock())
+    connections = Mock(cut_off={}), Mock(cut_off={}), Mock()
+    return agent.Agent(agent.AgentConfig("b", "0.1.0", Device.CUDA, ranks, "lo"), runtime, *connections)
 
 
 async def gpus_for(ranks, monkeypatch, tmp_path):
@@ -111,9 +112,9 @@ def agent_loop(clean_environment):
         "prepare_process",
         "configure_logging",
         "_wait_for_local_address",
-        "find_interface",
     ):
         clean_environment.setattr(agent_command, name, Mock())
+    clean_environment.setattr(agent_command, "find_interface", lambda _: "lo")
     clean_environment.setattr(agent_command, "ClientPorts", Mock())
     clean_environment.setattr(agent_command, "_run_agent_loop", loop := AsyncMock())
     return loop

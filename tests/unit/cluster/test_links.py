@@ -168,17 +168,19 @@ async def break_link(cluster: Cluster, socket_dir: Path) -> None:
     writer.close()
 
 
-async def test_rank_with_a_broken_link_is_killed_if_its_head_still_lives(socket_dir: Path, key: Path) -> None:
+async def test_rank_with_a_broken_link_reconnects_only_when_its_head_knows(socket_dir: Path, key: Path) -> None:
     """It must not reconnect meanwhile, or the front end would skip the lost tokens."""
     async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
         await break_link(cluster, socket_dir)
         reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "input.sock"))
         assert await reader.read() == b""
         writer.close()
-        killed = asyncio.get_running_loop().create_future()
-        monitor = asyncio.create_task(HeadMonitor(cluster.proxy, killed.set_result).run())
-        assert await asyncio.wait_for(killed, 10) == os.getpid()
+        noticed = asyncio.Event()
+        monitor = asyncio.create_task(HeadMonitor(cluster.proxy, noticed.set).run())
+        await asyncio.wait_for(noticed.wait(), 10)
         monitor.cancel()
+        cluster.proxy.reconnect_ranks()
+        (await open_and_echo(socket_dir))[1].close()
 
 
 async def test_rank_with_a_broken_link_reaches_the_next_head_once_admitted(socket_dir: Path, key: Path) -> None:

@@ -35,6 +35,7 @@ class Shell:
         self.expert_maps = dict(self.first_placement().expert_maps)
         self.num_commands = 0
         self.auto_quiesce = True  # members respond to `Quiesce` immediately
+        self.broken_pairs: Collection[tuple[int, int]] = ()  # in pair tests, which take no time
         self.handled: set[object] = set()  # the drains, moves and stores that `settle` has responded to
 
     def first_placement(self) -> Placement:
@@ -66,6 +67,10 @@ class Shell:
         for command in of(p.PlanSpread, actions):  # planning takes no time
             actions.remove(command)
             actions += self.handle(plan_respread(command))
+        for test in of(p.ConnectPair, actions):
+            actions.remove(test)
+            error = "timed out" if test.pair in self.broken_pairs else None
+            actions += self.handle(p.PairTested(*self.identity(test.rank), test.epoch, test.serial, error))
         return actions
 
     def strip_snapshot(self, actions: Iterable[p.Action]) -> list[p.Action]:

@@ -21,6 +21,7 @@ ROUTES: dict[RankState, tuple[RankState, ...]] = {
     RankState.ACTIVE: (RankState.STANDBY, RankState.JOINING, RankState.ACTIVE),
     RankState.SUSPECT: (RankState.STANDBY, RankState.JOINING, RankState.ACTIVE, RankState.SUSPECT),
     RankState.DRAINING: (RankState.STANDBY, RankState.JOINING, RankState.ACTIVE, RankState.DRAINING),
+    RankState.PARKED: (RankState.STANDBY, RankState.PARKED),
     RankState.EXCLUDED: (RankState.EXCLUDED,),
     RankState.RETIRED: (RankState.RETIRED,),
 }

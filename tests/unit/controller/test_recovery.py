@@ -270,12 +270,26 @@ def test_network_outage_costs_no_rank_within_the_grace_period():
     assert [kill.rank for kill in of(p.KillRank, shell.actions)] == [2]
 
 
-def test_repeated_standstills_exclude_a_rank() -> None:
-    shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
-    for epoch in (1, 2, 3):
-        assert not of(p.KillRank, shell.send(p.Standstill(epoch, "all wait")))
+def test_standstills_without_evidence_try_one_rank_after_another_and_kill_none():
+    shell = Shell(replace(POLICY, cost_limit_s=1.0, max_fault_streak=100)).serve()
+    for _ in range(8):
+        shell.send(p.Standstill(shell.controller.epoch, "all wait"))
         recover(shell, 7)
-    assert [kill.rank for kill in of(p.KillRank, shell.send(p.Standstill(4, "all wait")))] == [3]
+    tried, cleared = (
+        [event["rank"] for event in events(name, shell.actions)] for name in ("rank_parked", "parking_did_not_help")
+    )
+    assert len(set(tried)) == 2 and cleared == tried[:1]
+    assert not of(p.KillRank, shell.actions)
+
+
+def test_rank_that_fails_its_pair_tests_goes_whoever_complains():
+    shell = Shell().serve()
+    shell.broken_pairs = (0, 1), (0, 2), (0, 3)
+    shell.send(p.Standstill(1, "all wait"))
+    for _ in range(2):
+        shell.fenced(0, 1, 2, 3)
+        shell.regroup_failed(3)
+    assert [kill.rank for kill in of(p.KillRank, shell.fenced(0, 1, 2, 3))] == [0]
 
 
 def test_failed_regroup_is_retried_in_a_new_epoch() -> None:
@@ -602,35 +616,43 @@ def recover(shell: Shell, delivered: int) -> None:
     shell.synced(delivered)
 
 
-def test_fault_streak_excludes_the_first_reporter() -> None:
-    shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
-    # The first fault does not count, because the front end has not reported any requests in flight yet.
-    actions = repeat_fault(shell, 1, 4)
-    [kill] = of(p.KillRank, actions)
-    assert (kill.rank, numbers_in(kill.reason)) == (1, [3, 1]) and kill.reason.endswith("rank 1: peer is gone")
-    assert published(actions).hold
-    recover(shell, 7)
-    assert shell.controller.status is Status.DEGRADED
+def test_flaky_rank_is_parked_despite_tokens_and_restarted_if_it_relapses():
+    shell = Shell(replace(POLICY, restore=True)).serve()
+
+    def break_links():
+        shell.send(p.RankFault(*shell.identity(3), shell.controller.epoch, "peer is gone", culprit=1), after=1.0)
+        shell.tick()
+        recover(shell, round(shell.now))
+
+    while shell.state(1) is not RankState.PARKED:
+        break_links()
+    parked_at = shell.now
+    assert parked_at < 25 and shell.controller.status is Status.DEGRADED
+    shell.settle()
+    assert shell.now - parked_at >= POLICY.cost_backoff_s and shell.controller.status is Status.OK
+    assert not of(p.KillRank, shell.actions)
+    break_links()
+    assert [kill.rank for kill in of(p.KillRank, shell.actions)] == [1]
 
 
 def test_token_or_loss_resets_the_fault_streak() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
-    for delivered in range(12):
-        repeat_fault(shell, 1, 1)
+    for delivered in range(6, 12):
+        repeat_fault(shell, delivered % 4, 1)
         recover(shell, delivered)
-    assert not of(p.KillRank, shell.actions)
 
     repeat_fault(shell, 1, 2, delivered=11)
     recover(shell, 11)
     shell.exited(3)
     recover(shell, 11)
-    assert not of(p.KillRank, repeat_fault(shell, 1, 2, delivered=11))
+    repeat_fault(shell, 1, 2, delivered=11)
+    assert not events("requests_given_up", shell.actions)
 
 
 def test_faults_without_requests_form_no_streak() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
-    for _ in range(10):
-        shell.fault(1)
+    for index in range(10):
+        shell.fault(index % 4)
         shell.tick()
         shell.fenced(0, 1, 2, 3)
         shell.regrouped(0, 1, 2, 3)
@@ -639,17 +661,15 @@ def test_faults_without_requests_form_no_streak() -> None:
     assert all(action.membership.hold for action in of(p.Publish, shell.actions))
 
 
-def test_requests_fail_if_excluding_a_rank_did_not_help() -> None:
+def test_requests_fail_after_a_streak_of_faults_without_a_token() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
-    repeat_fault(shell, 1, 4)
-    recover(shell, 7)
-    actions = repeat_fault(shell, 2, 3)
+    actions = repeat_fault(shell, 2, 4)  # the front end has reported no request before the first
     assert not of(p.KillRank, actions)
     membership = published(actions)
     assert not membership.hold, "the front end fails the requests in flight"
     assert events("requests_given_up", actions)[0]["reason"] in membership.reason and 3 in numbers_in(membership.reason)
-    shell.fenced(0, 2, 3)
-    assert published(shell.regrouped(0, 2, 3)).hold, "later requests are held again"
+    shell.fenced(0, 1, 2, 3)
+    assert published(shell.regrouped(0, 1, 2, 3)).hold, "later requests are held again"
 
 
 def test_fault_streak_does_not_exclude_needed_ranks() -> None:

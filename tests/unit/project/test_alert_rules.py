@@ -47,6 +47,7 @@ CASES = {
     "unavailable": ({status("unavailable"): "0 1x5"}, 2, ["Unavailable"]),
     "recovering": ({status("recovering"): "0 1x5"}, 2, ["RecoveryStuck"]),
     "degraded": ({status("degraded"): "1x20"}, 16, ["Degraded"]),
+    "lasting suspect": ({'elastic_rank_info{rank="1",state="suspect"}': "1x5"}, 3, ["RankSuspect"]),
     "briefly degraded": ({status("degraded"): "1x20"}, 10, []),
     "no replica": ({"elastic_expert_safety": "0x20"}, 16, ["NoSpareCopies"]),
     "no spare slots": ({"elastic_survivable_losses": "0x20"}, 6, ["NoLossSurvivable"]),

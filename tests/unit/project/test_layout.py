@@ -20,7 +20,8 @@ LAYERS = (
     {"node"},
     {"api"},
     {"telemetry", "wire"},
-    {"controller", "checkpoint", "settings", "patches"},
+    {"controller", "settings", "patches"},
+    {"checkpoint"},
     {"controller/placement", "errors", "concurrency"},
 )
 """From top to bottom. Each folder or file imports only from lower layers."""
@@ -116,7 +117,10 @@ def asks_for_version(path: Path) -> bool:
 
 @pytest.mark.parametrize(
     ("call", "why"),
-    [(r"select\.select", "takes no descriptor beyond 1023"), (r"hashlib\.(blake2|md5|sha1)", "fails in FIPS mode")],
+    [
+        (r"select\.select", "takes no descriptor beyond 1023"),
+        (r"hashlib\.(blake2|md5|sha1)(?!.*usedforsecurity=False)", "fails in FIPS mode"),
+    ],
 )
 def test_no_system_call_that_some_nodes_block(call, why):
     sources = [*PACKAGE.rglob("*.py"), *PACKAGE.with_name("watchdog").rglob("*.py")]

@@ -3,6 +3,7 @@
 from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_daemon.controller.health_report import HealthView
+from elastic_daemon.gateway.decisions.model_names import ModelNames
 from elastic_daemon.gateway.decisions.protocol import Daemon
 from elastic_daemon.gateway.metrics import Metrics as GatewayMetrics
 from elastic_daemon.telemetry.metrics import Metrics
@@ -57,10 +58,12 @@ EXPORTED = {
 
 
 def _describe_gateway():
-    daemon = Daemon("url", status=ServerStatus(ServerState.READY, "w", True, {"model": ""}))
+    status = ServerStatus(ServerState.READY, "w", True, {"model": "", "adapter": "1"})
+    daemon = Daemon("url", status=status, last_status=status)
+    (names := ModelNames()).update([daemon], 0.0)
     return {
         family.name + "_total" * (family.type == "counter"): (family.type, tuple(family.samples[-1].labels))
-        for family in GatewayMetrics(1).collect([daemon])
+        for family in GatewayMetrics(1).collect([daemon], names)
     }
 
 

@@ -68,6 +68,16 @@ groups:
           description: "The `doing` field of /health shows what it is waiting for."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#start-stuck"
 
+      - alert: RankSuspect
+        expr: elastic_rank_info{state="suspect"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Rank {{ $labels.rank }} of {{ $labels.instance }} has been suspect for 2 minutes"
+          description: "It still serves, and may be slowing all ranks down. /health has the reason."
+          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#rank-suspect"
+
       - alert: Degraded
         expr: elastic_status{status="degraded"} == 1
         for: 15m
@@ -76,8 +86,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} serves with fewer ranks than its target"
           description: >-
-            Lost ranks have not rejoined within 15 minutes: no GPU is usable, or they fail to start.
-            {{ range printf `elastic_rank_info{instance=%q,state=~"excluded|starting"}` $labels.instance | query -}}
+            Lost ranks have not rejoined within 15 minutes: no GPU is usable, they fail to start, or they are parked.
+            {{ range printf `elastic_rank_info{instance=%q,state=~"excluded|parked|starting"}` $labels.instance | query -}}
             Rank {{ .Labels.rank }} on {{ .Labels.Hostname }}{{ with .Labels.UUID }} ({{ . }}){{ end }} is {{ .Labels.state }}. {{ end -}}
             /health gives the reason for each.
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#degraded"
@@ -322,6 +332,7 @@ groups:
 
       - alert: GatewayModelDropped
         expr: elastic_gateway_model_versions == 0
+        for: 0m
         labels:
           severity: warning
         annotations:
@@ -331,6 +342,7 @@ groups:
 
       - alert: GatewayMixedAdapters
         expr: elastic_gateway_adapter_versions > 1
+        for: 0m
         labels:
           severity: warning
         annotations:

@@ -43,7 +43,7 @@ function describeScale(size, health) {
   const { target } = health.data_parallel_size;
   const pause = health.autoscale?.mode === "on" && health.autoscale.enabled ? ["Autoscaling pauses until you run “elastic-daemon autoscale on”."] : [];
   if (size === target) return [`The target is already ${plural(target, "rank")}.${pause.length ? "" : " Nothing will change."}`, ...pause];
-  const unhealthy = health.ranks.filter((row) => ["excluded", "suspect"].includes(row.state)).map((row) => row.rank);
+  const unhealthy = health.ranks.filter((row) => ["excluded", "parked", "suspect"].includes(row.state)).map((row) => row.rank);
   return [
     size > target
       ? `${plural(size - target, "rank")} will start and join when ready. Serving continues meanwhile.`

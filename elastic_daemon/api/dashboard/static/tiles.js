@@ -11,6 +11,7 @@ const STATES = {
   joining: ["plus", "quiet"],
   standby: ["ring", "quiet"],
   starting: ["dashed", "quiet"],
+  parked: ["ring", "warn"],
   excluded: ["cross", "bad"],
   retired: ["dash", "quiet"],
 };
@@ -19,6 +20,7 @@ const ACTIONS = {
   active: ["drain", "exclude"],
   suspect: ["drain", "exclude"],
   draining: ["exclude"],
+  parked: ["release", "exclude"],
   excluded: ["release"],
 };
 

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from elastic_daemon.checkpoint.identity import digest_value
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller.adapters import Adapter, AdapterCatalog
 from elastic_daemon.errors import OperationUnavailable, StartError
@@ -45,7 +46,8 @@ class StoredAdapters:
 class AdapterStore:
     def __init__(self, settings: Settings, runtime: RuntimePaths) -> None:
         self._directory = settings.effective_state_dir / f"adapters-{name_daemon(settings)}"
-        self._runtime, self._runtime_name = runtime, str(settings.runtime_dir.absolute())
+        self._runtime = runtime
+        self._owner = digest_value([str(settings.runtime_dir.absolute()), settings.model, settings.engine_flags])
         self._on_disk: StoredAdapters | None = None
         self._writing: asyncio.Future[None] | None = None
         self._error = ""
@@ -89,7 +91,7 @@ class AdapterStore:
 
     def _read(self) -> StoredAdapters | None:
         if not self._directory.exists():
-            self._find_by_runtime_dir()
+            self._find_by_owner()
         with contextlib.suppress(FileNotFoundError):
             body = msgspec.json.decode((self._directory / CATALOG_FILE).read_bytes(), type=dict)
             if body.get("version") != STATE_VERSION:
@@ -97,11 +99,11 @@ class AdapterStore:
             return msgspec.convert(body, StoredAdapters)
         return None
 
-    def _find_by_runtime_dir(self) -> None:
-        """A daemon with a new port keeps its adapters. No other on this machine can have had its runtime directory."""
+    def _find_by_owner(self) -> None:
+        """A daemon keeps its adapters if only its port is new, and not its runtime directory, model or flags."""
         for catalog in self._directory.parent.glob(f"{self._directory.name.rpartition('-')[0]}-*/{CATALOG_FILE}"):
             with contextlib.suppress(OSError, ValueError):
-                if msgspec.json.decode(catalog.read_bytes(), type=dict).get("runtime_dir") == self._runtime_name:
+                if msgspec.json.decode(catalog.read_bytes(), type=dict).get("owner") == self._owner:
                     catalog.parent.rename(self._directory)
 
     def _write(self, adapters: StoredAdapters) -> None:
@@ -111,7 +113,7 @@ class AdapterStore:
         for digest in (digests - files.keys()) & self._runtime.list_adapters():
             contents = (self._runtime.adapters_dir / digest).read_bytes()
             write_atomically(self._directory / f"{digest}.{hashlib.sha256(contents).hexdigest()}", contents)
-        save_state(self._directory / CATALOG_FILE, **asdict(adapters), runtime_dir=self._runtime_name)
+        save_state(self._directory / CATALOG_FILE, **asdict(adapters), owner=self._owner)
         for digest in files.keys() - digests:
             files[digest].unlink()
 

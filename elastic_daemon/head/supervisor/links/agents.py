@@ -5,6 +5,7 @@ import contextlib
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -179,12 +180,14 @@ class AgentLinks:
         if refusal is not None:
             return peer.send(m.JoinRejected(refusal.reason, refusal.final))
         self._agents[hello.host] = _Agent(peer)
-        self._links.add(hello.host, NodeLink(peer.send, (hello.store_host, hello.store_port)))
+        self._links.add(hello.host, NodeLink(peer.send, (hello.store_host, hello.store_port), hello.probe_address))
         if self._shutdown_deadline is not None:
             peer.send(m.ShutdownStarted(self._shutdown_deadline - now))
         state = m.STATE_DECODER.decode(hello.state.encode()) if hello.state else None
         ranks = {(rank.rank, rank.incarnation): rank.pids for rank in hello.ranks}
-        self._admission.on_connect(r.Application(hello.host, hello.gpus, hello.life, ranks, state), now)
+        self._admission.on_connect(
+            r.Application(hello.host, hello.gpus, hello.life, ranks, state, hello.is_cut_off), now
+        )
         self._flush()
 
     def on_message(self, peer: AgentPeer, message: m.AgentReport) -> None:
@@ -246,13 +249,18 @@ class AgentLinks:
     def _flush(self) -> None:
         """Execute the roster's output."""
         self._changed.set()
+        returning: list[Callable[[], None]] = []
         for output in self._roster.flush():
             match output:
-                case r.InviteNode(node, adopt):
+                case r.InviteNode(node, adopt, has_returned):
                     assert self._invitation is not None
                     content = next((one.model.content for one in self._roster.workers if one.model), "")
                     configure = replace(self._invitation.configure, content=content)
-                    self.send(node, replace(self._invitation, configure=configure, adopt=adopt))
+                    invitation = replace(self._invitation, configure=configure, adopt=adopt, has_returned=has_returned)
+                    if has_returned:
+                        returning.append(partial(self._agents[node].peer.send, invitation))
+                    else:
+                        self.send(node, invitation)
                 case r.AcceptNode(node):
                     self.send(node, m.JoinAccepted())
                     if self._state is not None:
@@ -269,6 +277,8 @@ class AgentLinks:
                     self._events.record(name, fields)
                 case _:
                     self._reports.dispatch(output)
+        for invite in returning:  # a front end that still counted on these ranks would take a gap for their next token
+            self._reports.frontend.call_when_current(invite)
 
     def _disconnect(self, node: str, ranks: tuple[p.Identity, ...]) -> None:
         if (agent := self._agents.pop(node, None)) is not None:  # the loss may have ended the daemon

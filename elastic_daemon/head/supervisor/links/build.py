@@ -111,7 +111,7 @@ def build_links(
     owner = HeadNodeOwner(loop, reports, master, settings.runtime_dir)
     saved_node = None if predecessor is None else predecessor.node
     node = Node(make_node_config(settings), owner, events, runtime, resources.fence, resources.zygote, saved_node)
-    nodes.add(HEAD_NODE, NodeLink(node.handle))
+    nodes.add(HEAD_NODE, NodeLink(node.handle, probe_address=node.probe_address))
     agents = AgentLinks(roster, nodes, reports, events, settings.runtime_dir, loop.finish)
     head = Head(
         settings, loop, roster, agents, frontend, events, resources.listeners, partial(record_restart, events, metrics)

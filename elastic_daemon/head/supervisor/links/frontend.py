@@ -125,6 +125,11 @@ class FrontendLink:
         timer = asyncio.get_running_loop().call_later(APPLY_TIMEOUT_S, self._on_apply_timeout)
         self._apply_callbacks.append((callback, timer))
 
+    def call_when_current(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the front end has handled all messages so far."""
+        self._send_settings()
+        self.call_when_applied(callback)
+
     def _on_apply_timeout(self) -> None:
         log.warning("settings_not_adopted", seconds=APPLY_TIMEOUT_S)
         self._run_apply_callbacks()
@@ -168,6 +173,10 @@ class FrontendLink:
                 self._reported_exits.append(incarnation)
             self._peer.send(RankExitCause(incarnation, crashed=False))
 
+    def report_parked(self, incarnation: int) -> None:
+        if self._peer is not None:
+            self._peer.send(RankExitCause(incarnation, crashed=False))
+
     def report_check_finished(self, message: p.CheckFinished) -> None:
         """Nothing is queued for a disconnected front end, which repeats its request when it reconnects."""
         if self._peer is not None:
@@ -203,6 +212,8 @@ class FrontendLink:
                 self._affected.on_listed(message)
             case FrontendStats():
                 self._record_stats(message)
+            case p.GroupProgress():
+                self._dispatch(message)
             case SettingsApplied():
                 self._unacked_settings -= 1
                 if not self._unacked_settings:

@@ -59,7 +59,9 @@ class HeadNodeOwner:
 
 
 def make_node_config(settings: Settings) -> NodeConfig:
-    return NodeConfig(settings.device, settings.watchdog, settings.watchdog_options, settings.local_ranks != 0)
+    runs_ranks = settings.local_ranks != 0
+    address = settings.hosts_listen.rpartition(":")[0] if settings.hosts_listen and runs_ranks else None
+    return NodeConfig(settings.device, settings.watchdog, settings.watchdog_options, runs_ranks, address)
 
 
 def _has_gpus(settings: Settings, device: Device) -> bool:

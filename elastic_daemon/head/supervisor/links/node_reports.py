@@ -54,7 +54,7 @@ class NodeReports:
                 self._on_checkpoint_status(node, error)
             case p.Standstill():
                 self.dispatch(report)
-            case p.CopiesListed() | p.CopiesDropped():
+            case p.CopiesListed() | p.CopiesDropped() | p.LinksProbed():
                 self.dispatch(replace(report, node=node))
             case m.AdapterFileReply():
                 self.on_adapter_file(report)

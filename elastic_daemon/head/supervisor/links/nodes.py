@@ -18,6 +18,7 @@ class NodeLink:
 
     send: Callable[[m.NodeCommand], None]
     store: tuple[str, int] | None = None
+    probe_address: tuple[str, int] | None = None
 
 
 class NodeLinks:
@@ -55,6 +56,12 @@ class NodeLinks:
         self.send(
             node, m.StartRank(*identity, action.members, action.slots, gpus, *options, action.is_light, action.weights)
         )
+
+    def probe_links(self, action: p.ProbeLinks) -> None:
+        links = {node: self._links[node] for node in action.nodes if node in self._links}
+        addresses = {node: link.probe_address for node, link in links.items() if link.probe_address}
+        for node, link in links.items():
+            link.send(m.ProbePeers(action.serial, {peer: at for peer, at in addresses.items() if peer != node}))
 
     def kill_rank(self, identity: p.Identity, dump_stacks: bool) -> None:
         self.send(self._roster.find_node(identity), m.KillRank(*identity, dump_stacks))

@@ -65,7 +65,14 @@ class VerdictIntake:
         self._record(verdict, [rank.rank for rank in snapshot.ranks if verdict.gpu in rank.gpus] if snapshot else [])
         issued_at = time.monotonic() - min(max(0.0, time.time() - verdict.at), MAX_VERDICT_AGE_S)
         event = p.TelemetryVerdict(
-            verdict.subject, ranks, verdict.verdict, verdict.act, verdict.description, issued_at, bool(verdict.of_host)
+            verdict.subject,
+            ranks,
+            verdict.verdict,
+            verdict.act,
+            verdict.description,
+            issued_at,
+            bool(verdict.of_host),
+            verdict.lost_share,
         )
         if event.about_gpu and snapshot is not None:
             # `ranks` is not enough: the crash, and even the restart, may have come before the verdict.

@@ -35,7 +35,7 @@ def core(fence_word: FenceWord, tmp_path: Path) -> Any:
     """An engine core in epoch 4, with only the state that fencing needs."""
     core: Any = object.__new__(ElasticEngineCore)
     core._fence, core.epoch, core._last_fence_epoch = FenceWord(tmp_path / "fence"), 4, 0
-    core._identity, core._instructions = (1, 2), queue.SimpleQueue()
+    core._identity, core._instructions, core.dp_group = (1, 2), queue.SimpleQueue(), None
     core._steps = SimpleNamespace(
         on_step_output=lambda: pytest.fail("the step counted"), busy_s=0.0, reset=lambda: None
     )
@@ -81,7 +81,7 @@ def test_rank_that_lost_a_peer_keeps_its_connections_until_the_fence(core: Any, 
     """An earlier abort would give invalid data to peers that do not know that they must discard it."""
     events: list[tuple[object, int]] = []
     core._page = SimpleNamespace(set_phase=lambda phase: None, beat=lambda: None)
-    core.dp_group = SimpleNamespace(aborted=True)
+    core.dp_group = SimpleNamespace(aborted=True, find_culprit=lambda: None)
     core._control = SimpleNamespace(send=lambda message: events.append((type(message), fence_word.epoch)))
     core._handle_call = lambda call: events.append((call.name, fence_word.epoch))
     core.leave_epoch, core.park = (
@@ -112,7 +112,7 @@ def test_rank_that_aborted_its_connections_reports_first(
     monkeypatch.setattr("elastic_daemon.rank.engine.core.FAULT_REPORT_DELAY_S", 30.0)
     events: list[int] = []
     core._page = SimpleNamespace(set_phase=lambda phase: None, beat=lambda: None)
-    core.dp_group = SimpleNamespace(aborted=aborted)
+    core.dp_group = SimpleNamespace(aborted=aborted, find_culprit=lambda: None)
     core._control = SimpleNamespace(send=lambda _: events.append(fence_word.epoch))
     core.leave_epoch, core.park = lambda _: None, lambda: None
 

@@ -303,7 +303,8 @@ class InvariantChecker:
             )
         unavailable = controller.status is Status.UNAVAILABLE
         if unavailable or phase in (Phase.REGROUPING, Phase.RESUMING, Phase.SERVING):
-            left = len(self.ready - self.dead)
+            parked = {record.identity for record in controller.core.ranks.in_states(RankState.PARKED)}
+            left = len(self.ready - self.dead - parked)
             enough = left * policy.slots >= policy.experts
             deadline = controller.next_deadline()
             joins = deadline is not None and deadline <= self.now + policy.join_delay_s

@@ -102,6 +102,8 @@ class Serving:
             group = [peer for identity in world.members[epoch] if (peer := world.process_of(identity))]
             is_complete = len(group) == len(world.members[epoch])
             if is_complete and all(peer.works and peer.mode == "stepping" and peer.epoch == epoch for peer in group):
+                if not world.can_step(group):
+                    continue
                 if world.poison.fails_step(group):
                     for peer in self.rng.sample(group, self.rng.randint(1, len(group))):
                         world.fault(peer, "poison")

@@ -459,7 +459,7 @@ def test_silent_nodes_are_dropped_only_if_that_helps_or_they_stay_silent(silent_
         world.run_until(40.0)
         world.assert_last_head_serves()
         assert sorted(world.heads[0].lost_nodes) == [agent.name for agent in silent if are_lost], f"seed {seed}"
-        assert (world.ranks != ranks) is are_lost, f"seed {seed}"
+        assert world.ranks == ranks, f"seed {seed}: ranks that were only cut off keep their processes"
 
 
 @pytest.mark.parametrize("all_nodes", [False, True])

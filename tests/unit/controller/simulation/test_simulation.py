@@ -14,10 +14,12 @@ from tests.unit.controller.simulation import world as simulation
 from tests.unit.controller.simulation.autoscaling import Autoscaled, AutoscaledCluster, ExternallyScaled
 from tests.unit.controller.simulation.cluster import FaultyCluster, GpuFailure, Rollout
 from tests.unit.controller.simulation.corruption import Corrupted, CorruptedCluster
+from tests.unit.controller.simulation.partial_faults import BrokenLinks, FaultyLinks, FlakyRank, SlowRank
 
 SCHEDULES = int(os.environ.get("SIM_SCHEDULES", "1000"))
 BATCHES = 10
-KINDS = (simulation.World, FaultyCluster, Rollout, GpuFailure, Corrupted, CorruptedCluster)
+PARTIAL = BrokenLinks, FlakyRank, SlowRank, FaultyLinks
+KINDS = (simulation.World, FaultyCluster, Rollout, GpuFailure, Corrupted, CorruptedCluster, *PARTIAL)
 
 
 @pytest.mark.skipif("SIM_SEED" not in os.environ, reason="set SIM_SEED to replay one schedule")
@@ -59,6 +61,10 @@ def test_schedules(batch: int) -> None:
         (FaultyCluster, 0.3, {"rank_left", "host_leave_refused", "host_evicted", "host_eviction_refused"}),
         (Rollout, 0.05, {"rank_left"}),
         (GpuFailure, 0.05, {"host_evicted", "host_eviction_refused", "host_not_replaced"}),
+        (BrokenLinks, 0.15, {"rank_parked", "rank_unparked", "rank_excluded"}),
+        (FlakyRank, 0.03, {"rank_parked", "rank_excluded"}),
+        (SlowRank, 0.03, {"rank_parked", "parking_did_not_help"}),
+        (FaultyLinks, 0.1, {"rank_parked", "rank_unparked"}),
         (Corrupted, 0.3, {"corruption_detected", "audit_inconclusive", "gpu_barred", "rank_left_out"}),
         (CorruptedCluster, 0.05, {"corruption_detected", "gpu_barred"}),
     ],

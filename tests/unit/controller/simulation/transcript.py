@@ -8,6 +8,7 @@ from elastic_daemon.controller import protocol as p
 from tests.unit.controller.driver import Shell
 
 HIDDEN = {
+    "lost_share",
     "at",
     "dump_stacks",
     "corrupted",

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import heapq
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -80,7 +80,7 @@ class World(InvariantChecker):
             fence_timeout_s=1.0, regroup_timeout_s=1.0, sync_timeout_s=1.0, hold_timeout_s=5.0,
             frontend_start_timeout_s=3.0, max_fault_streak=4, restore=rng.random() < 0.5,
             max_ranks=ranks + 2, respread=rng.random() < 0.7, host_copies=rng.random() < 0.7, spread_timeout_s=2.0,
-            drain_timeout_s=2.0, kv_pool=seed % 7 < 4,
+            drain_timeout_s=2.0, kv_pool=seed % 7 < 4, cost_limit_s=1.0, cost_backoff_s=1.0, max_join_backoff_s=16.0,
         )  # fmt: skip
         self.shards = 2 if seed % 4 == 1 else 1  # the TP size; each shard has its own GPU
         known = range(ranks * self.shards + rng.randint(0, 2)) if rng.random() < 0.5 else ()
@@ -216,6 +216,11 @@ class World(InvariantChecker):
                     process = self.processes[action.rank]
                     self.faults.trigger_trap(type(action).__name__, process)
                     self.later(self.latency(), self.receive, process, action)
+                case p.ConnectPair():
+                    self.later(self.latency(), self.on_connect_pair, self.processes[action.rank], action)
+                case p.ProbeLinks():
+                    for node in action.nodes:
+                        self.probe(node, action)
                 case p.PlanSpread():
                     delay = self.rng.uniform(0.0, 1.0) if self.should_fail(5) else self.latency()
                     self.later(delay, self.on_planned, self.controller, plan_respread(action))
@@ -231,6 +236,22 @@ class World(InvariantChecker):
                 case p.Exit():
                     self.exit = action
         self.check_state()
+
+    def probe(self, node: str, action: p.ProbeLinks) -> None:
+        if not self.should_fail(5):
+            self.supervisors.later(self.latency(), p.LinksProbed(action.serial, node=node))
+
+    def can_connect(self, group: Sequence[Process]) -> bool:
+        return True
+
+    def can_step(self, group: Sequence[Process]) -> bool:
+        return True
+
+    def on_connect_pair(self, process: Process, action: p.ConnectPair) -> None:
+        pair = [self.processes[rank] for rank in action.pair]
+        passes = all(peer.works for peer in pair) and self.can_connect(pair) and self.can_step(pair)
+        result = p.PairTested(*process.identity, action.epoch, action.serial, None if passes else "timed out")
+        self.later(0.0 if passes else action.timeout_s, self.send, process, result)
 
     def on_planned(self, requester: Controller, plan: p.SpreadPlanned) -> None:
         if self.controller is requester:  # otherwise the plan was lost with its supervisor
@@ -293,7 +314,7 @@ class World(InvariantChecker):
         process.quiesce_requested = True
         group = [self.process_of(identity) for identity in self.members[action.epoch]]
         if all(peer and peer.works and peer.mode == "stepping" and peer.quiesce_requested for peer in group):
-            for peer in group:
+            for peer in group if self.can_step(group) else ():
                 assert peer is not None
                 peer.mode = "quiet"
                 self.send(peer, p.RankQuiesced(*peer.identity, action.epoch))
@@ -324,7 +345,7 @@ class World(InvariantChecker):
         process.mode, process.epoch, process.loads = "grouping", action.epoch, action.loads
         group = [self.process_of(identity) for identity in self.members[action.epoch]]
         if all(peer and peer.works and peer.mode == "grouping" and peer.epoch == action.epoch for peer in group):
-            for peer in group:
+            for peer in group if self.can_connect(group) else ():
                 self.later(self.latency(), self.on_group_built, peer, action.epoch)
 
     def on_group_built(self, process: Process, epoch: int) -> None:
@@ -360,12 +381,12 @@ class World(InvariantChecker):
                 if peer and peer.epoch == process.epoch and self.rng.random() < 0.8:
                     self.fault(peer, "connection closed by peer")
 
-    def fault(self, process: Process, error: str) -> None:
+    def fault(self, process: Process, error: str, **evidence: int) -> None:
         """Fail a collective in the process."""
         if process.works and process.mode in ("grouping", "stepping"):
             kind = p.RankFault if process.mode == "stepping" else p.RegroupFailed
             process.mode, process.loads = "faulted", ()
-            self.send(process, kind(*process.identity, process.epoch, error))
+            self.send(process, kind(*process.identity, process.epoch, error, **evidence))
 
     def hang(self, process: Process) -> None:
         self.trace.append((self.now, f"rank {process.rank} ({process.incarnation}) hangs, {process.mode}"))

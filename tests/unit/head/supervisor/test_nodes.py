@@ -255,13 +255,12 @@ async def test_nodes_cut_off_together_get_a_grace_period(harness: Harness, later
     assert (early.closed, late.closed) == (False, is_lost)
 
 
-async def test_fence_drops_silent_essential_nodes(harness: Harness) -> None:
-    """Otherwise the other ranks would not receive the fence in time, and would be killed."""
+async def test_a_fence_waits_for_silent_essential_nodes(harness: Harness) -> None:
     agents = join_essential_pair(harness)
     harness.advance(3)
     harness.links.nodes.fence(5)
     harness.advance(0.25)
-    assert all(agent.closed for agent in agents)
+    assert not any(agent.closed for agent in agents)
 
 
 async def test_pages_of_a_stale_node_are_marked_unreachable(harness: Harness, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ class Group:
     def __init__(self):
         self.detector, self.worked, self.timed = StragglerDetector(StragglerPolicy()), [0, 0, 0, 0], 0
 
-    def is_straggler_after(self, seconds, slowdown=None, phase=Phase.DECODE):
+    def is_straggler_after(self, seconds, slowdown=None, phase=Phase.DECODE, stalled=()):
         """Return True if rank 2 is a straggler after `seconds` at `slowdown`. With None, nothing is timed."""
         for _ in range(seconds):
             if slowdown is not None:
@@ -18,7 +18,7 @@ class Group:
                 PageSnapshot(rank, rank, 100 + rank, phase=phase, worked_ns=ns, timed=self.timed)
                 for rank, ns in enumerate(self.worked)
             ]
-            reported = self.detector.observe(pages, 1, 1.0)
+            reported = self.detector.observe(pages, 1, 1.0, stalled=stalled)
         return 2 in reported
 
 
@@ -26,6 +26,14 @@ def test_rank_near_the_threshold_does_not_flap():
     group = Group()
     reported = [group.is_straggler_after(12, slowdown) for slowdown in (1.9, 2.1, 1.9, 1.6, 1.4, 1.9)]
     assert reported == [False, True, True, True, False, False]
+
+
+def test_stalls_that_recur_make_a_straggler_and_a_single_one_does_not():
+    group = Group()
+    pattern = [(), (), (), (2,), (2,), *[()] * 9]
+    assert not any(group.is_straggler_after(1, 1.0, stalled=stalled) for stalled in pattern)
+    assert [group.is_straggler_after(1, 1.0, stalled=stalled) for stalled in [(2,), ()] * 5][-1]
+    assert not group.is_straggler_after(9, 1.0)
 
 
 def test_finding_ends_after_long_idleness_and_returns_with_new_samples():

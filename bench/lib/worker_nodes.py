@@ -1,32 +1,29 @@
-"""Simulate a worker node with network, PID and mount namespaces and a private /dev/shm."""
+"""Worker nodes on this machine, each with network, PID and mount namespaces and a private /dev/shm. Needs root."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import pytest
-
 from bench.lib.process_stats import descendants
-from tests.support import tools
+from elastic_daemon.wire.tls import KEYGEN_COMMAND
 
+HOSTS_PORT = 7700
 SLOW = ("tbf", "rate", "4mbit", "burst", "16kb", "latency", "300ms")
 
 UNSHARE = "unshare --pid --fork --kill-child --mount-proc"
 
 
-def require_namespaces() -> None:
-    """Skip the test unless this user may create the namespaces of a node."""
-    tools.require("ip")
-    if os.geteuid() or not shutil.which("unshare") or not _can_create_namespaces():
-        pytest.skip("creating network namespaces is not permitted")
-
-
-def _can_create_namespaces() -> bool:
+def can_create_nodes() -> bool:
+    if os.geteuid() or not all(map(shutil.which, ("ip", "nft", "unshare"))):
+        return False
     name = f"elastic-probe-{os.getpid()}"
     tries = (
         f"ip netns add {name}",
@@ -39,7 +36,7 @@ def _can_create_namespaces() -> bool:
 
 
 class WorkerNode:
-    """A node with a private veth link to this machine, whose end of the link is `head_address`."""
+    """A node with a private veth link to this machine, whose end is `head_address` and routes to other nodes."""
 
     def __init__(self, name: str, number: int, key: Path, directory: Path, ranks: int) -> None:
         """`number` distinguishes the links of nodes that exist at the same time."""
@@ -60,6 +57,8 @@ class WorkerNode:
         for words in (("address", "add", f"{self.address}/30", "dev", self._peer), ("link", "set", self._peer, "up")):
             _ip("-n", self._netns, *words)
         _ip("-n", self._netns, "link", "set", "lo", "up")
+        _ip("-n", self._netns, "route", "add", f"{self.address.rsplit('.', 2)[0]}.0.0/16", "via", self.head_address)
+        Path(f"/proc/sys/net/ipv4/conf/{self._link}/forwarding").write_text("1")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -67,11 +66,11 @@ class WorkerNode:
         _ip("link", "delete", self._link)
         _ip("netns", "delete", self._netns)
 
-    def start(self, port: int) -> None:
+    def start(self, head_address: str | None = None) -> None:
         """Start an agent as the node's PID 1."""
         self.boot(
             'mkdir -p /dev/shm/run && exec "$@"',
-            *(sys.executable, "-m", "elastic_daemon.cli", "agent", f"{self.head_address}:{port}"),
+            *(sys.executable, "-m", "elastic_daemon.cli", "agent", f"{head_address or self.head_address}:{HOSTS_PORT}"),
             *("--hosts-key", str(self._key), "--ranks", str(self._ranks), "--name", self.name),
             *("--runtime-dir", "/dev/shm/run/agent"),
         )
@@ -92,6 +91,24 @@ class WorkerNode:
     def plug_in(self) -> None:
         _ip("link", "set", self._link, "up")
 
+    def drop(self, addresses: Sequence[str], condition: str = "", chains: Sequence[str] = ("input", "output")) -> None:
+        """Drop the packets from and to these addresses that match an nftables `condition`, until `pass_all`."""
+        script = "add table ip faults\n"
+        for chain in chains:
+            field = "saddr" if chain == "input" else "daddr"
+            script += f"add chain ip faults {chain} {{ type filter hook {chain} priority 0; }}\n"
+            script += f"add rule ip faults {chain} ip {field} {{ {', '.join(addresses)} }} {condition} drop\n"
+        self._run("nft", "-f", "-", stdin=script)
+
+    def pass_all(self) -> None:
+        self._run("nft", "flush", "ruleset")
+
+    def list_listening_ports(self) -> list[str]:
+        return [line.split()[3].rpartition(":")[2] for line in self._run("ss", "-ltnH").splitlines()]
+
+    def _run(self, *command: str, stdin: str = "") -> str:
+        return subprocess.check_output(("ip", "netns", "exec", self._netns, *command), input=stdin, text=True)
+
     def slow_down(self) -> None:
         """Limit the link to 4 Mbit/s, with queueing delay."""
         _tc("add", self._link, *SLOW)
@@ -111,6 +128,20 @@ class WorkerNode:
             self._init.kill()
             self._init.wait()
             self._init = None
+
+
+@contextlib.contextmanager
+def start_workers(count: int) -> Iterator[tuple[list[WorkerNode], list[str]]]:
+    """Start nodes with one rank each. Yield them, and the flags of a head without ranks that survives losing one."""
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        key = directory / "hosts.pem"
+        subprocess.run(("sh", "-c", KEYGEN_COMMAND), cwd=directory, check=True, capture_output=True)
+        nodes = [stack.enter_context(WorkerNode(f"node{n}", 10 + n, key, directory, 1)) for n in range(count)]
+        for node in nodes:
+            node.start(nodes[0].head_address)
+        listen = ["--hosts-listen", f"{nodes[0].head_address}:{HOSTS_PORT}", "--hosts-key", str(key)]
+        yield nodes, [*listen, "--local-ranks", "0", "--ranks-per-host", "1", "--survive-hosts", "1"]
 
 
 def _ip(*words: str) -> None:
