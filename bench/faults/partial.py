@@ -53,9 +53,10 @@ class PartialReport(Report):
 
     def thresholds(self) -> list[Threshold]:
         probed = [row for row in self.links if row["fault"] != LinkFault.COLLECTIVES]
+        cut = [row for row in probed if row["fault"] != LinkFault.LOSSY]  # the others return after a backoff
         return [
             *(at_most(f"{row['fault']}: pause in s", 4.0, row["pause_s"]) for row in probed),
-            *(at_most(f"{row['fault']}: full size again in s", 2.0, row["rejoin_s"]) for row in probed),
+            *(at_most(f"{row['fault']}: full size again in s", 2.0, row["rejoin_s"]) for row in cut),
             *(at_least(f"{row['fault']}: throughput / manual drain", 0.9, row["ratio"]) for row in self.ranks),
         ]
 

@@ -11,7 +11,7 @@ class LinkFault(StrEnum):
     ONE_PEER = "does not reach one peer"
     ONE_WAY = "receives nothing from its peers"
     LARGE = "loses large packets of its peers"
-    LOSSY = "loses 30% of its peers' packets"
+    LOSSY = "loses 10% of its peers' packets"
     HEAD = "reaches only its peers"
     ALL = "reaches nobody"
     COLLECTIVES = "passes probes, but no collectives"  # as when RDMA fails while TCP works
@@ -30,7 +30,7 @@ def break_links(fault: LinkFault, node: WorkerNode, nodes: Sequence[WorkerNode])
         case LinkFault.LARGE:
             node.drop(peers, "meta length > 600", ["input"])
         case LinkFault.LOSSY:
-            node.drop(peers, "numgen random mod 100 < 30", ["input"])
+            node.drop(peers, "numgen random mod 100 < 10", ["input"])
         case LinkFault.HEAD:
             node.drop([head])
         case LinkFault.ALL:

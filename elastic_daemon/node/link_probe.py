@@ -11,18 +11,19 @@ import socket
 import sys
 import termios
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from elastic_daemon.wire.sockets import accept_forever
 
 MESSAGE: Final = bytes(32 << 10)
 """Several jumbo frames, and less than a socket's buffer."""
-ATTEMPTS: Final = 3
-POLLS_PER_ATTEMPT, POLL_INTERVAL_S = 25, 0.01
-"""Polls are counted instead of time, so that a stall of this node blames no link."""
+FIRST_ATTEMPTS, LATER_ROUNDS = 6, 4
+"""The first attempts run at once, so that one of them shows a link that loses a tenth of its packets."""
+POLLS_PER_ROUND, POLL_INTERVAL_S = 15, 0.01
+"""Less than TCP's retransmission timeout. Polls are counted instead of time, so a stall here blames no link."""
 CONNECTION_TIMEOUT_S: Final = 2.0
-MAX_CONNECTIONS: Final = 256
+MAX_CONNECTIONS: Final = 512
 
 Address = tuple[str, int]
 
@@ -43,21 +44,30 @@ async def answer_probes(listener: socket.socket) -> None:
 
 
 def probe_links(peers: Mapping[str, Address]) -> tuple[list[str], list[str]]:
-    """Return the peers that no attempt has reached, and those that only a later one has. Raise OSError."""
-    attempts: dict[str, list[_Attempt]] = {peer: [] for peer in peers}
-    lossy = []
+    """Return the peers that no attempt has reached, and the others for which one was late. Raise OSError."""
     with contextlib.ExitStack() as sockets:
-        for poll in range(ATTEMPTS * POLLS_PER_ATTEMPT):
-            for peer, started in list(attempts.items()):
-                if not poll % POLLS_PER_ATTEMPT:
-                    started.append(_Attempt(sockets.enter_context(socket.socket()), peers[peer]))
-                if any(passed := [attempt.advance() for attempt in started]):
-                    del attempts[peer]
-                    lossy += [peer] * (not passed[0])
-            if not attempts:
-                break
-            time.sleep(POLL_INTERVAL_S)
-    return list(attempts), lossy
+
+        def start(peer: str) -> _Attempt:
+            return _Attempt(sockets.enter_context(socket.socket()), peers[peer])
+
+        attempts = {peer: [start(peer) for _ in range(FIRST_ATTEMPTS)] for peer in peers}
+        late = _wait(attempts, all)
+        unreachable = late
+        for _ in range(LATER_ROUNDS):
+            unreachable = _wait({peer: attempts[peer] for peer in unreachable}, any)
+            for peer in unreachable:
+                attempts[peer].append(start(peer))
+    return unreachable, [peer for peer in late if peer not in unreachable]
+
+
+def _wait(attempts: Mapping[str, list["_Attempt"]], enough: Callable[[list[bool]], bool]) -> list[str]:
+    """Return the peers with which not enough attempts have passed in one round."""
+    waiting = list(attempts)
+    for _ in range(POLLS_PER_ROUND):
+        if not (waiting := [peer for peer in waiting if not enough([one.advance() for one in attempts[peer]])]):
+            break
+        time.sleep(POLL_INTERVAL_S)
+    return waiting
 
 
 class _Attempt:

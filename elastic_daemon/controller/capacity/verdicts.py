@@ -6,9 +6,12 @@ from enum import StrEnum
 
 from elastic_daemon.controller.membership import RankRecord, RankState
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.protocol import CorruptionCause, Identity, TelemetryVerdict, VerdictKind
+from elastic_daemon.controller.protocol import Identity, TelemetryVerdict, VerdictKind
 from elastic_daemon.controller.recovery.record import Fault
 from elastic_daemon.controller.state import STEPPING_PHASES, ControllerState
+
+LASTING_S = 15.0
+"""A `suspect` verdict is then part of the daemon's own reason."""
 
 
 class VerdictAction(StrEnum):
@@ -72,6 +75,7 @@ class _OpenVerdict:
     reason: str
     refused: bool  # by the controller
     withheld: bool  # by the watchdog, whose reason explains why
+    since: float
     epoch: int | None  # in which it arrived; None if the ranks were not stepping
 
 
@@ -81,26 +85,26 @@ class SuspectTracker:
     def __init__(self, core: ControllerState) -> None:
         self._core = core
         self._open: dict[str, _OpenVerdict] = {}  # by subject
-        self._doubts: dict[CorruptionCause, Mapping[Identity, str]] = {}  # the reasons, by integrity check
+        self._doubts: dict[str, Mapping[Identity, str]] = {}  # the reasons, by the check that has found them
         self.fault: Fault | None = None  # the first one of this epoch
 
     def record_verdict(self, verdict: TelemetryVerdict, decision: Decision) -> None:
         """Replace the previous verdict on the subject. One that is not enforced stays open until it is replaced."""
         core = self._core
-        self._open.pop(verdict.subject, None)
+        since = old.since if (old := self._open.pop(verdict.subject, None)) else core.now
         if verdict.verdict is not VerdictKind.OK and not decision.is_enforced:
             refused = decision.action is VerdictAction.REFUSE
             reason = f"{verdict.reason}; not enforced: {decision.refusal_reason}" if refused else verdict.reason
             withheld = verdict.verdict.acts and not verdict.act
             epoch = core.epoch if core.phase in STEPPING_PHASES else None
-            self._open[verdict.subject] = _OpenVerdict(verdict, reason, refused, withheld, epoch)
+            self._open[verdict.subject] = _OpenVerdict(verdict, reason, refused, withheld, since, epoch)
         self.update_rank_states()
 
     def record_refusal(self, verdict: TelemetryVerdict, records: Iterable[RankRecord], why: str) -> None:
         ranks, kind = [record.rank for record in records], verdict.verdict.value
         self._core.record_event("verdict_refused", ranks=ranks, verdict=kind, reason=verdict.reason, why=why)
 
-    def set_doubts(self, check: CorruptionCause, reasons: Mapping[Identity, str]) -> None:
+    def set_doubts(self, check: str, reasons: Mapping[Identity, str]) -> None:
         """Replace the ranks that stay in the group although a check has found fault with them."""
         if reasons or self._doubts.get(check):
             self._doubts[check] = reasons
@@ -136,8 +140,10 @@ class SuspectTracker:
         return [item.verdict for item in refused if item.verdict.about_gpu or item.epoch == self._core.epoch]
 
     def unenforced_reasons(self) -> list[tuple[int, str]]:
-        """Return (rank, reason) for each live rank that stays despite a verdict to remove it, slowness or a doubt."""
-        items = (item for item in self._open.values() if item.refused or item.withheld or item.verdict.lost_share)
+        """Return (rank, reason) for each live rank that stays despite a doubt, or a verdict that acts or lasts."""
+        before = self._core.now - LASTING_S
+        opened = self._open.values()
+        items = (one for one in opened if one.refused or one.withheld or one.verdict.lost_share or one.since <= before)
         reasons = [(identity, item.reason) for item in items for identity in item.verdict.ranks]
         reasons += (doubt for doubts in self._doubts.values() for doubt in doubts.items())
         return [(identity[0], reason) for identity, reason in reasons if self._core.is_current(identity)]

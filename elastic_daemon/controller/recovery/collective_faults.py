@@ -97,7 +97,8 @@ class CollectiveFaultHandler:
             return
         fail_requests = coordinator.fault_streak.record_fault()
         is_stuck = coordinator.fault_streak.length > 1
-        if Deadline.PROBE not in core.deadlines and self._parking.broken_since is None:  # or a link may be to blame
+        may_be_a_link = Deadline.PROBE in core.deadlines or self._parking.broken_since is not None
+        if fault.is_proven or not may_be_a_link:
             last = coordinator.last_report
             regroup_s = last.seconds["total"] - last.seconds["detect"] if last and last.has_fault else 0.0
             rank = self._parking.charge_fault(fault, core.policy.fault_grace_s + min(regroup_s, 1.0), is_stuck)

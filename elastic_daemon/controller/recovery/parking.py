@@ -7,7 +7,7 @@ find out while the others serve.
 
 import math
 from collections import Counter, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,7 +26,9 @@ STALL_S: Final = 0.4
 """Links are probed whenever the group has finished no step for this long. That disturbs no step."""
 PROBE_TIMEOUT_S: Final = 1.5
 PROBE_INTERVAL_S: Final = 0.25
-"""Between the probes of a parked node."""
+"""Between the probes of a parked node, or of one that loses packets."""
+ROUTINE_PROBE_INTERVAL_S: Final = 10.0
+"""An idle group has no stalls, and those of a lossy link are short. A loss of packets counts for as long."""
 OUTAGE_COST_S: Final = 2.0
 """What clients wait for each loss of a node or its links."""
 MOVE_AFTER_S: Final = 10.0
@@ -58,13 +60,18 @@ class Parking:
 
     def __post_init__(self) -> None:
         self._probe: _Probe | None = None
-        self._serial = 0
+        self._serial, self._probed_at = 0, self._core.now
+        self._lossy: dict[tuple[str, str], float] = {}  # when each link last lost packets
+        self._losing: set[int] = set()  # the ranks to which the previous probe attributed that
+        self._doubted_nodes: set[str] = set()  # whose links must pass a probe before a rank joins from them
         self.broken_since: float | None = None
         """Set while links between members are broken, and the group cannot serve without either end."""
         self._credited_at, self._credited = self._core.now, set[int]()
         self._progress: deque[tuple[float, p.GroupProgress]] = deque()
         self._progress_epoch = 0
-        self._trial: tuple[int, float, float] | None = None  # the rank, when it was parked, and the pace before
+        self._trial: tuple[Sequence[int], float, float] | None = (
+            None  # the ranks, when they were parked, and the pace before
+        )
         self._skewed_until = -math.inf
         self._guess: tuple[int, float] | None = None  # the last rank that was parked without evidence, and when
         self._wrong_guesses = 0
@@ -83,32 +90,41 @@ class Parking:
         self._progress_epoch = core.epoch
         while history[0][0] < core.now - PACE_WINDOW_S:
             history.popleft()
-        if event.stalled_s >= STALL_S and core.phase not in (Phase.STARTING, Phase.UNAVAILABLE):
+        is_due = event.stalled_s >= STALL_S or self._losing or core.now >= self._probed_at + ROUTINE_PROBE_INTERVAL_S
+        if is_due and core.phase not in (Phase.STARTING, Phase.UNAVAILABLE):
             self.probe_links()
-        if core.phase is Phase.SERVING and event.in_flight:
+        if core.phase is Phase.SERVING:
             self._end_trial()
+        if core.phase is Phase.SERVING and event.in_flight:
             self._charge_slow_ranks(min(elapsed_s, PACE_WINDOW_S))
 
     def _charge_slow_ranks(self, elapsed_s: float) -> None:
         core = self._core
         for rank, verdict in self._suspects.find_slow_ranks(need_signal=not core.policy.drain_slow_ranks):
-            if core.now >= self._skewed_until and self._trial is None and core.phase is Phase.SERVING:
-                core.costs.charge(rank, verdict.lost_share * elapsed_s, verdict.reason)
-                if self.remove_if_costly([rank]):
-                    self._trial = rank, core.now, self._measure_pace()
+            self._charge_on_trial([rank], verdict.lost_share * elapsed_s, verdict.reason)
+
+    def _charge_on_trial(self, ranks: Sequence[int], seconds: float, reason: str) -> None:
+        """Charge ranks that seem to slow the group down. Whether they did shows once they are parked."""
+        core = self._core
+        if core.now >= self._skewed_until and self._trial is None and core.phase is Phase.SERVING:
+            for rank in ranks:
+                core.costs.charge(rank, seconds, reason)
+            if self.remove_if_costly(ranks):
+                self._trial = ranks, core.now, self._measure_pace()
 
     def _measure_pace(self) -> float:
         """Return the tokens that a request gets in each report's interval. Unlike throughput, it ignores the demand."""
-        (_, first), *others = self._progress
-        requests = sum(event.in_flight for _, event in others)
-        return (others[-1][1].tokens - first.tokens) / requests if requests else 0.0
+        reports = [event for _, event in self._progress]
+        requests = sum(event.in_flight for event in reports[1:])
+        return (reports[-1].tokens - reports[0].tokens) / requests if requests else 0.0
 
     def _end_trial(self) -> None:
         core = self._core
         if self._trial is not None and core.now >= self._trial[1] + TRIAL_S:
-            (rank, _, before), self._trial = self._trial, None
+            (ranks, _, before), self._trial = self._trial, None
             if 0 < self._measure_pace() < MIN_GAIN * before:
-                self._acquit(rank)
+                for rank in ranks:
+                    self._acquit(rank)
                 self._skewed_until = core.now + SKEW_PATIENCE_S
 
     def _acquit(self, rank: int) -> None:
@@ -133,18 +149,18 @@ class Parking:
             self._guess = rank, self._core.now
         return is_removed
 
-    def remove_if_costly(self, ranks: Iterable[int], *, may_restart: bool = False) -> bool:
-        """Remove the first member that is over its limit. With `may_restart`, one that has been before is killed."""
+    def remove_if_costly(self, ranks: Sequence[int], *, may_restart: bool = False) -> bool:
+        """Remove the members that are over their limit. With `may_restart`, those that have been before are killed."""
         core = self._core
         members = (rank for rank in ranks if core.ranks.get_state(rank) in MEMBER_STATES)
-        rank = next((rank for rank in members if core.costs.is_over_limit(rank, core.policy)), None)
-        if rank is None or not core.can_spare(1) or not self._capacity.automation_enabled:
+        reasons = {rank: core.costs.describe(rank) for rank in members if core.costs.is_over_limit(rank, core.policy)}
+        if not reasons or not core.can_spare(len(reasons)) or not self._capacity.automation_enabled:
             return False
-        is_repeat = core.costs.back_off(rank, core.now, core.policy) > 1
+        is_repeat = min(core.costs.back_off(rank, core.now, core.policy) for rank in reasons) > 1
         if is_repeat and may_restart and self._capacity.may_restore:
-            self._coordinator.exclude_ranks({rank: core.costs.describe(rank)}, kill=True, dump_stacks=False)
+            self._coordinator.exclude_ranks(reasons, kill=True, dump_stacks=False)
         else:
-            self._coordinator.park_ranks({rank: core.costs.describe(rank)})
+            self._coordinator.park_ranks(reasons)
         return True
 
     def charge_outage(self, ranks: Iterable[int], reason: str) -> None:
@@ -156,7 +172,8 @@ class Parking:
     def probe_links(self) -> bool:
         """Have the nodes of members and of parked ranks probe each other. Return False if there is only one."""
         core = self._core
-        nodes = frozenset(map(self._node, (*core.ranks.members, *self._find_due())))
+        nodes = frozenset(map(self._node, core.ranks.in_states(*MEMBER_STATES, RankState.PARKED)))
+        self._probed_at = core.now
         if self._probe is None and len(nodes) > 1:
             self._serial += 1
             self._probe = _Probe(self._serial, nodes, {})
@@ -178,20 +195,38 @@ class Parking:
         core.arm(Deadline.NEXT_PROBE, PROBE_INTERVAL_S)
         broken = {(node, peer) for node, one in answers.items() for peer in one.unreachable if peer in answers}
         lossy = {(node, peer) for node, one in answers.items() for peer in one.lossy if peer in answers}
-        due = [record for record in self._find_due() if self._node(record) in answers]
-        if not self._park_cut_off(broken, due if core.phase is Phase.UNAVAILABLE else ()):
-            losing = self._choose(lossy, core.ranks.members)
-            for record in losing:
-                core.costs.charge(record.rank, OUTAGE_COST_S / 2, "its node loses packets")
-            self.remove_if_costly(record.rank for record in losing)
+        parked = [record for record in core.ranks.in_states(RankState.PARKED) if self._node(record) in answers]
+        if self._is_flowing or not self._park_cut_off(broken, parked):
+            self._charge_losses(broken | lossy)
         members = set(map(self._node, core.ranks.members))
         if members <= answers.keys():
-            staying = self._choose(broken | lossy, due, keep=members)
+            due = [record for record in self._find_due() if self._node(record) in answers]
+            staying = self._choose(broken | (lossy if core.has_enough_members else set()), due, keep=members)
             for record in due:
                 if record in staying:
                     self._move_if_overdue(record)
                 else:
                     self._unpark(record)
+
+    @property
+    def _is_flowing(self) -> bool:
+        """Links that carry steps are not broken, whatever a probe finds."""
+        core, last = self._core, self._progress[-1][1] if self._progress else None
+        is_undisturbed = core.phase is Phase.SERVING and self._suspects.fault is None and self.broken_since is None
+        return is_undisturbed and last is not None and last.in_flight > 0 and last.stalled_s < STALL_S
+
+    def _charge_losses(self, links: Links) -> None:
+        """One probe may show only one of a node's lossy links, so recent ones count too, and two must agree."""
+        core, reason = self._core, "its node loses packets"
+        self._lossy |= dict.fromkeys(links, core.now)
+        self._lossy = {link: at for link, at in self._lossy.items() if at > core.now - ROUTINE_PROBE_INTERVAL_S}
+        losing = self._choose(set(self._lossy), core.ranks.members)
+        current = {node for link in links for node in link}
+        confirmed = [record for record in losing if record.rank in self._losing and self._node(record) in current]
+        self._losing = {record.rank for record in losing}
+        if confirmed or not losing:
+            self._suspects.set_doubts("links", {record.identity: reason for record in confirmed})
+        self._charge_on_trial([record.rank for record in confirmed], OUTAGE_COST_S / 2, reason)
 
     def _choose(self, links: Links, records: Collection[RankRecord], keep: Collection[str] = ()) -> list[RankRecord]:
         """Return the fewest of these ranks that must go. Of two nodes, the one that has cost more goes."""
@@ -201,21 +236,29 @@ class Parking:
         removed = choose_removal(links, {**worth, **dict.fromkeys(keep, 1e9)})
         return [record for record in records if self._node(record) in removed]
 
-    def _park_cut_off(self, broken: Links, candidates: Collection[RankRecord]) -> bool:
-        """Park members until the others and the `candidates` can all reach each other. Return whether any must go."""
+    def _park_cut_off(self, broken: Links, parked: Collection[RankRecord]) -> bool:
+        """Park members until the others can all reach each other. Return whether any must go.
+
+        If too few would remain, the `parked` ranks count too, whatever their backoff.
+        """
         core = self._core
-        leaving = [r for r in self._choose(broken, [*core.ranks.members, *candidates]) if r.state in MEMBER_STATES]
+        for records in (list(core.ranks.members), [*core.ranks.members, *parked]):
+            removed = self._choose(broken, records)
+            if can_serve := core.policy.can_hold_experts(len(records) - len(removed)):
+                break
+        leaving = [record for record in removed if record.state in MEMBER_STATES]
         if not leaving or (core.phase in STEPPING_PHASES and not self._capacity.automation_enabled):
             self.broken_since = None
             return False
         since = self.broken_since = core.now if self.broken_since is None else self.broken_since
-        if core.has_enough_members and not core.can_spare(len(leaving)) and core.now < since + ESSENTIAL_NODE_TIMEOUT_S:
+        if core.has_enough_members and not can_serve and core.now < since + ESSENTIAL_NODE_TIMEOUT_S:
             return True  # no client would be served sooner, and a link that returns costs them nothing
         self.broken_since, reasons = None, {}
         for record in leaving:
             node = self._node(record)
             peers = sorted({_name(end) for link in broken if node in link for end in link if end != node})
-            reasons[record.rank] = f"the link between {_name(node)} and {', '.join(peers)} is broken"
+            reasons[record.rank] = f"the link between {_name(node)} and {', '.join(peers)} broke"
+            self._doubted_nodes.add(node)
             self.charge_outage([record.rank], reasons[record.rank])
         self._coordinator.park_ranks(reasons)
         return True
@@ -229,6 +272,7 @@ class Parking:
         return [r for r in parked if core.now >= core.costs.backoff_until(r.rank) or not core.has_enough_members]
 
     def _unpark(self, record: RankRecord) -> None:
+        self._doubted_nodes.discard(self._node(record))
         self._core.ranks.transition(record.rank, RankState.STANDBY, self._core.now)
         self._core.record_event("rank_unparked", rank=record.rank, incarnation=record.incarnation)
 
@@ -250,6 +294,8 @@ class Parking:
         for record in core.ranks.in_states(RankState.STANDBY) if core.has_enough_members else ():
             if core.now < core.costs.backoff_until(record.rank):
                 self._coordinator.park_ranks({record.rank: core.costs.describe(record.rank)})
+            elif self._node(record) in self._doubted_nodes:
+                self._coordinator.park_ranks({record.rank: "the links of its node broke, and must pass a probe"})
         core.deadlines.clear(Deadline.BACKOFF)
         due = self._find_due()
         for record in core.ranks.in_states(RankState.PARKED):

@@ -53,7 +53,7 @@ class Network(Cluster):
         self.supervisors.later(PROBE_S if unreachable else self.latency(), result)
 
     def report(self):
-        if self.now < self.end + 5.0:
+        if self.now < self.end + 15.0:
             self.later(REPORT_S, self.report)
         if self.serving.tokens != self.seen_tokens or not self.seen_tokens:
             self.token_at, self.seen_tokens = self.now, self.serving.tokens
@@ -150,6 +150,48 @@ class BrokenLinks(OneFault):
         self.broken = set() if self.broken or self.now >= self.end else self.links
         if self.now < self.end:
             self.later(self.rng.uniform(0.5, 3.0) if self.flaps else self.end - self.now + 1e-6, self.toggle)
+
+
+class LinksInTurn(BrokenLinks):
+    """One node flaps until it backs off. Then another loses its links, and the group needs the first again."""
+
+    max_epochs = 60
+
+    def break_links(self):
+        self.fails_probes, self.max_wait_s, self.end = True, 4.0, self.begin + 30.0
+        self.to_blame, nodes = set(self.processes), self.rng.sample(sorted(self.pods), 2)
+        for at, seconds, node in (*((4.5 * turn, 2.5, nodes[0]) for turn in range(3)), (14.0, 16.0, nodes[1])):
+            self.later(at, self.broken.update, {(node, peer) for peer in self.pods if peer != node})
+            self.later(at + seconds, self.broken.clear)
+
+    def check_action(self, action):
+        if not (isinstance(action, p.RecordEvent) and action.name == "unavailable"):  # until the first has joined
+            super().check_action(action)
+
+
+class LossyNode(OneFault):
+    """Steps only get slow, and a probe shows each of the node's links as lossy most of the time."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.victim, self.end = self.rng.choice(sorted(self.pods)), self.begin + 60.0
+        self.tokens, self.slow_s = 0, 0.0
+
+    def probe(self, node, action):
+        self.to_blame = {process.rank for process in self.processes.values() if process.node == self.victim}
+        peers = [peer for peer in action.nodes if (node == self.victim) != (peer == self.victim)]
+        lossy = tuple(peer for peer in peers if self.begin <= self.now < self.end and self.rng.random() < 0.8)
+        self.supervisors.later(0.2, p.LinksProbed(action.serial, lossy=lossy, node=node))
+
+    def count_tokens(self):
+        members = filter(None, map(self.process_of, self.members.get(self.epoch, ())))
+        is_slow = self.begin <= self.now < self.end and any(process.node == self.victim for process in members)
+        self.tokens, self.slow_s = self.tokens + (30 if is_slow else 100), self.slow_s + REPORT_S * is_slow
+        return self.tokens
+
+    def check_end(self):
+        super().check_end()
+        assert self.slow_s < 20.0
 
 
 class FlakyRank(OneFault):

@@ -14,11 +14,18 @@ from tests.unit.controller.simulation import world as simulation
 from tests.unit.controller.simulation.autoscaling import Autoscaled, AutoscaledCluster, ExternallyScaled
 from tests.unit.controller.simulation.cluster import FaultyCluster, GpuFailure, Rollout
 from tests.unit.controller.simulation.corruption import Corrupted, CorruptedCluster
-from tests.unit.controller.simulation.partial_faults import BrokenLinks, FaultyLinks, FlakyRank, SlowRank
+from tests.unit.controller.simulation.partial_faults import (
+    BrokenLinks,
+    FaultyLinks,
+    FlakyRank,
+    LinksInTurn,
+    LossyNode,
+    SlowRank,
+)
 
 SCHEDULES = int(os.environ.get("SIM_SCHEDULES", "1000"))
 BATCHES = 10
-PARTIAL = BrokenLinks, FlakyRank, SlowRank, FaultyLinks
+PARTIAL = BrokenLinks, LinksInTurn, LossyNode, FlakyRank, SlowRank, FaultyLinks
 KINDS = (simulation.World, FaultyCluster, Rollout, GpuFailure, Corrupted, CorruptedCluster, *PARTIAL)
 
 
@@ -61,10 +68,12 @@ def test_schedules(batch: int) -> None:
         (FaultyCluster, 0.3, {"rank_left", "host_leave_refused", "host_evicted", "host_eviction_refused"}),
         (Rollout, 0.05, {"rank_left"}),
         (GpuFailure, 0.05, {"host_evicted", "host_eviction_refused", "host_not_replaced"}),
-        (BrokenLinks, 0.15, {"rank_parked", "rank_unparked", "rank_excluded"}),
-        (FlakyRank, 0.03, {"rank_parked", "rank_excluded"}),
+        (BrokenLinks, 0.08, {"rank_parked", "rank_unparked", "rank_excluded"}),
+        (LinksInTurn, 0.02, {"rank_parked", "unavailable"}),
+        (LossyNode, 0.02, {"rank_parked"}),
+        (FlakyRank, 0.02, {"rank_parked", "rank_excluded"}),
         (SlowRank, 0.03, {"rank_parked", "parking_did_not_help"}),
-        (FaultyLinks, 0.1, {"rank_parked", "rank_unparked"}),
+        (FaultyLinks, 0.06, {"rank_parked", "rank_unparked"}),
         (Corrupted, 0.3, {"corruption_detected", "audit_inconclusive", "gpu_barred", "rank_left_out"}),
         (CorruptedCluster, 0.05, {"corruption_detected", "gpu_barred"}),
     ],
