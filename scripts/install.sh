@@ -28,8 +28,9 @@ DOCDIR="$PREFIX/share/doc/elastic-daemon"
 CONFDIR="$SYSCONFDIR/elastic-daemon"
 OWN_VENV="$PREFIX/lib/elastic-daemon/venv"
 GPU_NODES="$PREFIX/lib/elastic-daemon/make-gpu-nodes"
+GPU_REPAIR="$PREFIX/lib/elastic-daemon/repair-gpu"
 UNITS=(elastic-daemon.service elastic-watchdog.service elastic-gpu-nodes.service elastic-agent.service
-  elastic-gateway.service)
+  elastic-gateway.service elastic-gpu-repair.socket elastic-gpu-repair@.service)
 
 # The manual, and the alert rules and dashboard that it links to.
 DOCUMENTS=(README.md CHANGELOG.md LICENSE docs deploy)
@@ -132,6 +133,7 @@ install_all() {
   put_completions elastic-daemon elastic_daemon.cli "$runnable"
   put_completions elastic-watchdog watchdog.cli "$runnable"
   put 0755 systemd/make-gpu-nodes.sh "$GPU_NODES"
+  put 0755 systemd/repair-gpu.sh "$GPU_REPAIR"
   for unit in "${UNITS[@]}"; do put_rendered 0644 "systemd/$unit" "$UNITDIR/$unit"; done
   put 0644 systemd/sysusers.conf "$SYSUSERSDIR/elastic-daemon.conf"
   put_rendered 0644 systemd/tmpfiles.conf "$TMPFILESDIR/elastic-daemon.conf"
@@ -163,7 +165,7 @@ EOT
 # Remove only what was installed. Configuration, state and caches stay.
 uninstall_all() {
   local target directory
-  rm -f "$DESTDIR$BINDIR/elastic-daemon" "$DESTDIR$BINDIR/elastic-watchdog" "$DESTDIR$GPU_NODES" \
+  rm -f "$DESTDIR$BINDIR/elastic-daemon" "$DESTDIR$BINDIR/elastic-watchdog" "$DESTDIR$GPU_NODES" "$DESTDIR$GPU_REPAIR" \
     "${UNITS[@]/#/$DESTDIR$UNITDIR/}" "$DESTDIR$SYSUSERSDIR/elastic-daemon.conf" "$DESTDIR$TMPFILESDIR/elastic-daemon.conf"
   remove_documents
   for target in "${COMPLETIONS[@]}"; do

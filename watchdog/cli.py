@@ -19,6 +19,7 @@ from watchdog.policy.signals import load_signal_table
 from watchdog.policy.state import default_state_dir
 from watchdog.policy.tracker import Mode
 from watchdog.policy.verdict import VerdictPolicy
+from watchdog.repair_client import SIMULATED_SOCKET_NAME, SYSTEM_SOCKET
 from watchdog.simulate import add_simulate_parser, run_simulate
 from watchdog.simulator import Simulator, SimulatorError, driver_environment
 from watchdog.status import STATUS_STALE_S, read_status, render_status, status_age_s
@@ -141,6 +142,12 @@ def _add_run_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser
     driver = run.add_mutually_exclusive_group()
     driver.add_argument("--simulated", action="store_true", help="use the simulated driver in the runtime directory")
     driver.add_argument("--no-gpus", action="store_true", help="monitor only heartbeats, for a head without ranks")
+    run.add_argument(
+        "--repair-socket",
+        type=expand_user_path,
+        metavar="PATH",
+        help=f"where to ask for resets and reboots (default: {SYSTEM_SOCKET}, but not for simulated GPUs)",
+    )
     run.add_argument("--parent", type=int, metavar="PID", help="exit with this process, which must be the parent")
     for name, text in POLICY_HELP.items():
         default = getattr(VerdictPolicy, name)
@@ -172,6 +179,7 @@ def run_command(args: argparse.Namespace) -> int:
             raise OptionError(f"{_policy_flag(name)}: must be finite and not negative (got {value})")
     if not 0.02 <= args.poll_interval <= 60:
         raise OptionError(f"--poll-interval: must be from 0.02 to 60 seconds (got {args.poll_interval:g})")
+    default_socket = args.runtime_dir / SIMULATED_SOCKET_NAME if args.simulated else SYSTEM_SOCKET
     settings = WatchdogSettings(
         args.runtime_dir,
         args.state_dir or default_state_dir(args.runtime_dir),
@@ -181,6 +189,7 @@ def run_command(args: argparse.Namespace) -> int:
         NvmlPolicy(interval=args.poll_interval),
         _simulated_driver_env(args.runtime_dir) if args.simulated else {},
         has_gpus=not args.no_gpus,
+        repair_socket=args.repair_socket or default_socket,
     )
     configure_logging()
     for reason in settings.table.warnings:

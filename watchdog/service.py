@@ -1,8 +1,8 @@
 """The watchdog's main service, which connects the NVML and heartbeat monitors, the health tracker and the daemon.
 
-One event loop runs five tasks: monitoring, fetching bindings, delivering verdicts, reporting a standstill and saving
-state. NVML reports are evaluated as they arrive, so an Xid waits for no loop. If any task fails, the process exits,
-because a partly working watchdog would look healthy.
+One event loop runs all tasks: monitoring, fetching bindings, delivering verdicts, reporting a standstill, repairs and
+saving state. NVML reports are evaluated as they arrive, so an Xid waits for no loop. If any task fails, the process
+exits, because a partly working watchdog would look healthy.
 """
 
 import asyncio
@@ -27,10 +27,12 @@ from watchdog.nvml.init_check import NvmlInitCheck
 from watchdog.nvml.monitor import NvmlMonitor, NvmlPolicy
 from watchdog.policy.evidence import BURST_WINDOW_S
 from watchdog.policy.fitness import EventCoverage, GpuFitness, GpuOccupancy, assess_fitness
+from watchdog.policy.repair import RepairPlanner, describe_remedy
 from watchdog.policy.signals import SignalTable
 from watchdog.policy.state import StateStore
 from watchdog.policy.tracker import GpuInfo, HealthRecord, HealthTracker, Mode, Target
-from watchdog.policy.verdict import VerdictPolicy, evidence_to_json
+from watchdog.policy.verdict import RepairAction, VerdictPolicy, evidence_to_json
+from watchdog.repair_client import request_repair
 from watchdog.status import STATUS_WRITE_INTERVAL_S, status_path, summarize_status, touch_status, write_status
 from watchdog.system.linux import trim_heap
 from watchdog.system.logs import log
@@ -43,6 +45,7 @@ FIRST_BINDINGS_TIMEOUT_S = 0.5
 DRIVER_READY_TIMEOUT_S = 10.0  # the service then reports READY even if NVML has not responded
 STOP_TIMEOUT_S = 15.0
 DETACH_DELAY_S = 2.0  # a removed GPU stays open for this long
+REPAIR_INTERVAL_S, NO_HOOK_RETRY_S = 0.25, 5.0
 MAX_EVENT_LOG_LINES = 10  # per EventKey and period
 EVENT_LOG_PERIOD_S = 60.0
 LOCK_NAME = "watchdog.lock"
@@ -96,6 +99,7 @@ class WatchdogSettings:
     nvml_policy: NvmlPolicy = field(default_factory=NvmlPolicy)
     driver_environment: Mapping[str, str] = field(default_factory=dict)  # added for the NVML children only
     has_gpus: bool = True  # otherwise NVML is never loaded, and only heartbeats are monitored
+    repair_socket: Path | None = None
 
 
 class WatchdogService:
@@ -106,6 +110,7 @@ class WatchdogService:
         self._lock_fd = _acquire_lock(settings.runtime_dir)
         self._state = StateStore.load(settings.state_dir)
         self._tracker = HealthTracker(settings.table, settings.policy, settings.mode, self._state)
+        self._repairs = RepairPlanner(self._tracker)
         self._heartbeats = HeartbeatMonitor()
         environment = {**os.environ, "PYTHONNOUSERSITE": "1", **settings.driver_environment}
         self._nvml = NvmlMonitor(environment, self, settings.nvml_policy, set(self._state.gpus))
@@ -126,6 +131,7 @@ class WatchdogService:
         self._stop = asyncio.Event()
         self._status_write_failed = False
         self._save_error: str | None = None
+        self._saving = asyncio.Lock()
         self._status_written_at = 0.0
         self._summary = ""
 
@@ -139,7 +145,7 @@ class WatchdogService:
         loops = self._monitor_loop, self._bindings_loop, self._delivery.run, self._standstill_loop, self._save_loop
         try:
             async with asyncio.TaskGroup() as tasks:
-                running = [tasks.create_task(loop()) for loop in loops]
+                running = [tasks.create_task(loop()) for loop in (*loops, self._repair_loop)]
                 await self._stop.wait()
                 self._notifier.notify_stopping(STOP_TIMEOUT_S)
                 for task in running:
@@ -173,6 +179,7 @@ class WatchdogService:
     def on_readings(self, readings: Mapping[str, Mapping[str, Any]], now: float) -> None:
         for gpu, reading in readings.items():
             self._tracker.gpu_record(gpu).observer.observe(reading, now)
+            self._repairs.on_reading(gpu, reading, now)
         self._evaluate()
 
     def on_event(self, gpu: str, signal: str, number: int, now: float) -> None:
@@ -288,6 +295,35 @@ class WatchdogService:
                     await self._client.put_standstill(standstill.epoch, reason, timeout_s)
                 await asyncio.sleep(BINDINGS_INTERVAL_S)
 
+    async def _repair_loop(self) -> None:
+        """Ask for one repair at a time. Without a hook, a GPU returns after its probation."""
+        path, repairs = self._settings.repair_socket, self._repairs
+        while path is not None:
+            await asyncio.sleep(REPAIR_INTERVAL_S)
+            repairs.tick(time.monotonic())
+            due = repairs.find_due(self._nvml.closed, time.time())
+            if due and not (path.exists() and await self._repair_first(path, due)):
+                for gpu, _ in due:
+                    repairs.on_no_hook(gpu)
+                await asyncio.sleep(NO_HOOK_RETRY_S)
+
+    async def _repair_first(self, path: Path, due: list[tuple[str, RepairAction]]) -> bool:
+        """Return False if nothing listens."""
+        (gpu, action), *waiting = due
+        for request in (due[0], *(one for one in waiting if one[1] is RepairAction.RESET)):
+            self._repairs.on_requested(*request, time.time())  # so that none returns by probation while it waits
+        self._nvml.set_in_repair(gpu)
+        try:
+            await self._save()  # a reboot may follow
+            error = await request_repair(path, action, gpu)
+        except (FileNotFoundError, ConnectionRefusedError):
+            return False
+        finally:
+            self._nvml.set_in_repair(None)
+        (log.warning if error else log.info)("repair_ended", gpu=gpu, action=action.value, error=error)
+        self._repairs.on_answer(gpu, error, time.monotonic())
+        return True
+
     def _refresh_on_new_epoch(self) -> None:
         """Fetch the bindings early if the ranks are in a newer epoch, but only once per epoch."""
         newest = (self._tracker.bindings.instance, self._heartbeats.newest_epoch)
@@ -310,17 +346,22 @@ class WatchdogService:
     async def _save_loop(self) -> None:
         while True:
             await asyncio.sleep(TICK_INTERVAL_S)
-            if self._state.dirty:
-                try:
-                    if self._state.needs_reload:
-                        self._state.merge(await asyncio.to_thread(self._state.read_file))
-                        self._tracker.set_bindings(self._tracker.bindings)  # apply releases to the merged history
+            if not await self._save():
+                await asyncio.sleep(5.0)
+
+    async def _save(self) -> bool:
+        async with self._saving:
+            try:
+                if self._state.dirty and self._state.needs_reload:
+                    self._state.merge(await asyncio.to_thread(self._state.read_file))
+                    self._tracker.set_bindings(self._tracker.bindings)  # apply releases to the merged history
+                if self._state.dirty:
                     await asyncio.to_thread(self._state.save, self._state.snapshot())
-                    self._save_error = None
-                except StateError as error:
-                    self._save_error = str(error)
-                    log.error("state_not_saved", error=str(error))
-                    await asyncio.sleep(5.0)
+                self._save_error = None
+            except StateError as error:
+                self._save_error = str(error)
+                log.error("state_not_saved", error=str(error))
+        return self._save_error is None
 
     def _evaluate(self) -> None:
         """Queue all new verdicts, and the GPU list if it has changed."""
@@ -414,6 +455,7 @@ class WatchdogService:
             "used_by": sorted(self._occupancy.foreign_pids(now).get(uuid, ())),
             "failures": len(history.failures),
             "quarantined": history.quarantined,
+            "remedy": describe_remedy(self._tracker, uuid) if gpu.assessment.verdict.removes_gpu else None,
         }
 
     def _rank_status(self, heartbeat: dict[str, Any], now: float, wall_time: float) -> dict[str, Any]:

@@ -11,6 +11,8 @@ from pathlib import Path
 
 from watchdog.gpu_names import resolve_gpu_uuid
 from watchdog.simulator import UNKNOWN_ERROR, GpuState, Simulator, SimulatorError, Throttle
+from watchdog.simulator.records import FABRIC_FAULTS
+from watchdog.simulator.repair_hook import serve_repairs
 from watchdog.system.terminal import print_error
 
 Inject = Callable[[Simulator, str, argparse.Namespace], str | None]
@@ -51,6 +53,13 @@ def add_simulate_parser(subparsers: argparse._SubParsersAction[argparse.Argument
     )
     listing.add_argument("--json", action="store_true", help="print JSON")
     listing.set_defaults(inject=None)
+    hook = actions.add_parser(
+        "repair-hook",
+        help="reset GPUs when the watchdog asks, until interrupted",
+        epilog="example: elastic-watchdog simulate repair-hook --seconds 30",
+    )
+    hook.add_argument("--seconds", type=parse_seconds, default=30.0, metavar="S", help="for a reset (default: 30)")
+    hook.set_defaults(inject=None)
     _add_fault_parsers(actions)
     return parser
 
@@ -140,9 +149,13 @@ def _add_fault_parsers(actions: argparse._SubParsersAction[argparse.ArgumentPars
     add("--period", type=parse_seconds, default=2.0, metavar="SECONDS", help="length of one cycle (default: 2)")
 
     add = fault(
-        "nvlink-down --gpu 2 --link 3", "take an NVLink down", lambda sim, gpu, args: sim.nvlink_down(gpu, args.link)
+        "nvlink-down --gpu 2 --link 3",
+        "take an NVLink down",
+        lambda sim, gpu, args: sim.nvlink_down(gpu, None if args.all_links else args.link, up=args.up),
     )
     add("--link", type=int, default=0, metavar="N", help="link index (default: 0)")
+    add("--all-links", action="store_true", help="all of the GPU's links")
+    add("--up", action="store_true", help="bring it back instead")
 
     add = fault(
         "nvlink-errors --gpu 2 --link 3 --count 100",
@@ -152,7 +165,17 @@ def _add_fault_parsers(actions: argparse._SubParsersAction[argparse.ArgumentPars
     add("--link", type=int, default=0, metavar="N", help="link index (default: 0)")
     add("--count", type=int, default=1, metavar="N", help="errors of each kind (default: 1)")
 
-    fault("fabric --gpu 2", "report an unhealthy NVLink fabric route", lambda sim, gpu, _: sim.fabric_unhealthy(gpu))
+    add = fault(
+        "fabric --gpu 2 --fault bandwidth",
+        "report a fault of the NVLink fabric",
+        lambda sim, gpu, args: sim.fabric_unhealthy(gpu, args.fault),
+    )
+    add("--fault", choices=FABRIC_FAULTS, default="route", help="default: %(default)s")
+
+    add = fault(
+        "pcie-width --gpu 2 --lanes 8", "narrow the PCIe link", lambda sim, gpu, args: sim.pcie_width(gpu, args.lanes)
+    )
+    add("--lanes", type=int, default=8, metavar="N", help="of 16 (default: 8)")
 
     add = fault(
         "pcie-replays --gpu 2 --count 50", "add PCIe replays", lambda sim, gpu, args: sim.pcie_replays(gpu, args.count)
@@ -167,7 +190,9 @@ def run_simulate(args: argparse.Namespace, out: Callable[[str], object] = print)
     """Run the action, print the resulting GPU states, and return the exit status."""
     try:
         with Simulator.open(args.runtime_dir) as simulator:
-            if args.inject is None and args.json:
+            if "seconds" in args:
+                serve_repairs(simulator, args.runtime_dir, args.seconds, out)
+            elif args.inject is None and args.json:
                 out(json.dumps([asdict(gpu) for gpu in simulator.list()], indent=2))
             else:
                 for gpu in simulator.list() if args.inject is None else _inject_fault(simulator, args):

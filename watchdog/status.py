@@ -121,6 +121,8 @@ def _format_gpu(gpu: dict[str, Any]) -> list[str]:
     lines = [f"{index:>3}  {gpu['uuid']:40}  {gpu['verdict']:<12}  {celsius:>5}  {events:<8}  {ranks:<5}  {reason}"]
     if other_signals := [item["signal"] for item in gpu["evidence"] if item["signal"] != gpu["signal"]]:
         lines.append(f"     also: {', '.join(other_signals)}")
+    if remedy := gpu.get("remedy"):
+        lines.append(f"     {remedy}")
     if used_by := gpu.get("used_by"):
         lines.append(f"     in use by other processes: pid {', '.join(map(str, used_by))}")
     return lines

@@ -113,6 +113,7 @@ class StatusReporter:
             frontend_ready=self._frontend.is_ready,
             capacity=gpus.capacity_by_node(),
             cache_generation=core.cache_generation,
+            gpus_out=gpus.describe_lost(),
         )
 
     @property

@@ -10,6 +10,7 @@ worked before. A *reading* is a flat dict; the fields down to `reasons` are read
     reasons          bit mask of clock event reasons
     corrected        volatile count of corrected ECC errors
     replays          PCIe replay counter (32 bits, wraps)
+    lanes            [current, maximum] width of the PCIe link; the maximum is that of the GPU in its slot
     links            bit mask of the NVLinks that are up
     links_unread     bit mask of the NVLinks whose state could not be read; these are not in `links`
     peers            PCI address of each peer GPU -> bit mask of the NVLinks to it; switches are omitted
@@ -132,6 +133,7 @@ class GpuDevice:
         if reading.pop("uuid", self.uuid) != self.uuid:
             raise GpuReadError("lost", "its UUID changed")
         self._read_fields(reading, SLOW_FIELDS)
+        self._read_item(reading, "lanes", "pcie", self._query_lanes)
         self._read_item(reading, "links", "links", self._query_links_up)
         if "links" in reading:
             reading["links_unread"] = self._unreadable_links
@@ -228,6 +230,9 @@ class GpuDevice:
 
     def _query_ecc_total(self, kind: int) -> int:
         return nv.nvmlDeviceGetTotalEccErrors(self.handle, kind, nv.NVML_VOLATILE_ECC)
+
+    def _query_lanes(self) -> list[int]:
+        return [nv.nvmlDeviceGetCurrPcieLinkWidth(self.handle), nv.nvmlDeviceGetMaxPcieLinkWidth(self.handle)]
 
     def _query_link_count(self) -> int:
         """Return the number of NVLinks. Raise NVMLError if there are none."""

@@ -139,6 +139,7 @@ class NvmlMonitor:
         self.isolation: dict[str, IsolatedGpu] = {}
         self.driver_version: str | None = None
         self.has_gpu_list = False
+        self._in_repair: str | None = None
         self._killed = KilledChildren(self.policy.reap_timeout_s, self.policy.starved_timeout_s)
         self._gpu_slots: dict[str, str | None] = dict.fromkeys(known_gpus)  # every GPU ever seen
         self._bound_gpus: GpuSlots = {}
@@ -224,6 +225,19 @@ class NvmlMonitor:
         if newly_detached:
             self._broadcast_skip_list()
 
+    @property
+    def closed(self) -> set[str]:
+        """The detached GPUs that no child has open at this moment."""
+        shared = [managed.child for managed in (self.poller, self.listener) if managed.child]
+        closed = {gpu for gpu in self.detached if self.isolation[gpu].child is None and gpu not in self._killed}
+        return closed.difference(*(child.gpus for child in shared))
+
+    def set_in_repair(self, gpu: str | None) -> None:
+        """Do not check this GPU, which would open it. Check the previous one at once."""
+        if (state := self.isolation.get(self._in_repair or "")) is not None:
+            state.start_at = state.backoff_s = 0.0
+        self._in_repair = gpu
+
     def poll_now(self) -> None:
         for managed in (self.poller, *self.isolation.values()):
             if managed.child is not None:
@@ -274,6 +288,7 @@ class NvmlMonitor:
         running = sum(state.child is not None for state in self.isolation.values())
         calls = [managed.child.current_call(now) for managed in (self.poller, self.listener) if managed.child]
         busy = {call.gpu for call in calls if call is not None}  # that child has not seen the new skip list yet
+        busy.add(self._in_repair or "")
         for gpu, state in self.isolation.items():
             if can_start(state, gpu) and gpu not in busy and running < self.policy.max_isolated:
                 args = ["--only", gpu, "--known", self._format_gpus([gpu])]

@@ -16,7 +16,12 @@ from typing import Any
 from watchdog.policy.signals import SignalTable
 
 MAX_OCCURRENCES = 32  # event times kept per signal
+MAX_EPISODES = 256
 EVIDENCE_TTL_S = 24 * 3600.0
+EPISODE_WINDOW_S, EPISODE_WINDOW_HOLDS = 60.0, 5
+"""A condition's episodes add up within the longer of this time, and this many times its `hold_s`."""
+TRAINING_S = 60.0
+"""A GPU that has just been opened may need this long to train its links and register."""
 BURST_WINDOW_S = 0.1  # one event can be reported several times at once, for example for each link
 
 # From nvml.h:
@@ -24,6 +29,13 @@ HW_SLOWDOWN, SW_THERMAL, HW_THERMAL, POWER_BRAKE = 0x8, 0x20, 0x40, 0x80  # nvml
 FABRIC_COMPLETED = 3
 _NOT_SUPPORTED = 3  # NVML_ERROR_NOT_SUPPORTED
 _ROUTE_UNHEALTHY_SHIFT, _CONFIGURATION_SHIFT = 4, 8  # NVML_GPU_FABRIC_HEALTH_MASK_SHIFT_*
+_FABRIC_DEGRADATIONS = {  # the shift of each other field, and its bad value
+    "degraded bandwidth": (0, 1),
+    "route recovery": (2, 1),
+    "access timeout recovery": (6, 1),
+    "no partition": (12, 2),
+    "fabric manager disconnected": (14, 2),
+}
 
 _RATE_SIGNALS = {  # by counter in a reading
     "corrected": "ecc_corrected_rate",
@@ -43,6 +55,7 @@ class Evidence:
     times: tuple[float, ...]  # the latest occurrences of an event, oldest first, or the start of a condition
     until: float | None = None  # None for an event; otherwise the end of the condition, or infinity while it is active
     detail: Mapping[str, Any] = field(default_factory=dict)  # only for display
+    earlier: tuple[tuple[float, float], ...] = ()  # the start and end of a condition's previous episodes
 
     @property
     def first_seen(self) -> float:
@@ -61,6 +74,11 @@ class Evidence:
     def duration(self, now: float) -> float:
         return self.last_seen(now) - self.first_seen
 
+    def total_duration(self, now: float, hold_s: float) -> float:
+        """Add the episodes shortly before this one, so that a fault that comes and goes counts too."""
+        since = self.last_seen(now) - max(EPISODE_WINDOW_S, EPISODE_WINDOW_HOLDS * hold_s)
+        return self.duration(now) + sum(end - max(start, since) for start, end in self.earlier if end > since)
+
     def count_since(self, start: float, min_gap_s: float = 0.0) -> int:
         """Count the occurrences since `start`, except those in a burst or within `min_gap_s` of the previous one."""
         times = [time for time in self.times if time >= start]
@@ -75,8 +93,8 @@ class EvidenceLog:
 
     def record_event(self, signal: str, now: float, **detail: Any) -> None:
         old = self._by_signal.get(signal)
-        times = ((*old.times, now) if old and old.until is None else (now,))[-MAX_OCCURRENCES:]
-        self._by_signal[signal] = Evidence(signal, times, None, detail)
+        times = sorted((*old.times, now) if old and old.until is None else (now,))[-MAX_OCCURRENCES:]
+        self._by_signal[signal] = Evidence(signal, tuple(times), None, detail)
 
     def set_condition(self, signal: str, active: bool, now: float, **detail: Any) -> bool:
         """Set whether a condition is active, and return whether that changed."""
@@ -85,7 +103,8 @@ class EvidenceLog:
             self._by_signal[signal] = replace(old, detail=detail) if active else replace(old, until=now)
             return not active
         if active:
-            self._by_signal[signal] = Evidence(signal, (now,), math.inf, detail)
+            earlier = (*old.earlier, (old.first_seen, old.until)) if old and old.until is not None else ()
+            self._by_signal[signal] = Evidence(signal, (now,), math.inf, detail, earlier[-MAX_EPISODES:])
         return active
 
     def entries(self, now: float) -> tuple[Evidence, ...]:
@@ -161,6 +180,8 @@ class GpuObserver:
         self._fabric_completed = False
         self._grace_s = grace_s
         self._grace_ends_at: float | None = None
+        self._trained_at = math.inf
+        self._accepted: Mapping[str, float] = {}  # `measures` at the last release
         self.topology = saved_topology
         self.seen_working: set[str] = set()  # the TOPOLOGY_SIGNALS whose hardware this process has seen working
         self._recovery_signal: str | None = None
@@ -194,7 +215,7 @@ class GpuObserver:
                 counter = self._counters.setdefault(signal, WindowedCounter())
                 self._check_rate(signal, counter.update(reading[name], now, self._table.rule(signal).per_s), now)
         if self._grace_ends_at is None:
-            self._grace_ends_at = now + self._grace_s
+            self._grace_ends_at, self._trained_at = now + self._grace_s, now + TRAINING_S
         self._learn_topology()
         self._check_topology(now)
         self._enforce_saved_topology(now)
@@ -204,6 +225,29 @@ class GpuObserver:
         for signal in self._rising:
             self._check_rate(signal, self._counters[signal].increase(now, self._table.rule(signal).per_s), now)
         self._enforce_saved_topology(now)
+        state = self.reading.get("fabric", (FABRIC_COMPLETED,))[0]
+        is_late = state != FABRIC_COMPLETED and not self._fabric_completed and now >= self._trained_at
+        self._log.set_condition("fabric_not_joined", is_late, now, state=state)
+
+    @property
+    def measures(self) -> dict[str, float]:
+        """What should be no lower than on a neighbor of the same model, by the signal that it otherwise raises.
+
+        Links to other GPUs are left out, because only some cards of a node may have bridges.
+        """
+        reading, measures = self.reading, dict[str, float]()
+        if "links" in reading and not reading.get("links_unread"):
+            peer_links = sum(reading.get("peers", {}).values())
+            measures["nvlink_missing"] = (reading["links"] & ~peer_links).bit_count()
+        if (lanes := reading.get("lanes")) and lanes[1]:
+            measures["pcie_narrow"] = lanes[0] / lanes[1]
+        return measures
+
+    def compare(self, best: Mapping[str, float], now: float) -> None:
+        """`best` has the highest `measures` among the neighbors."""
+        for signal, value in self.measures.items():
+            is_behind = value < min(best[signal], self._accepted.get(signal, math.inf)) and now >= self._trained_at
+            self._log.set_condition(signal, is_behind, now, has=value, neighbors=best[signal])
 
     def _enforce_saved_topology(self, now: float) -> None:
         if self._grace_ends_at is not None and now >= self._grace_ends_at and self.reading["status"] == "ok":
@@ -231,7 +275,8 @@ class GpuObserver:
     def accept_topology(self, now: float) -> None:
         """Make the current topology the expected one, after an operator's release."""
         self._expected_links, self._fabric_completed, self.topology = 0, False, EMPTY_TOPOLOGY
-        self._log.clear(TOPOLOGY_SIGNALS)
+        self._accepted = self.measures
+        self._log.clear((*TOPOLOGY_SIGNALS, *self._accepted))
         self._learn_topology()
         self._check_topology(now)  # a failed registration remains a fault, which other GPUs may share
 
@@ -301,3 +346,5 @@ class GpuObserver:
         bad_configuration = health >> _CONFIGURATION_SHIFT & 0xF >= 2
         unhealthy = completed and (state != FABRIC_COMPLETED or status != 0 or bad_route or bad_configuration)
         self._log.set_condition("fabric_unhealthy", unhealthy, now, state=state, status=status, health=hex(health))
+        found = [name for name, (shift, bad) in _FABRIC_DEGRADATIONS.items() if health >> shift & 0x3 == bad]
+        self._log.set_condition("fabric_degraded", bool(completed and found), now, reports=" and ".join(found))

@@ -10,6 +10,7 @@ from typing import Any
 
 from watchdog.bindings import Bindings
 from watchdog.nvml.enumeration import INDEX_PREFIX
+from watchdog.policy.repair import describe_remedy
 from watchdog.policy.tracker import HealthTracker, Mode
 from watchdog.policy.verdict import Verdict
 
@@ -30,11 +31,12 @@ class GpuFitness:
     signal: str | None
     slot: str | None = None
     serial: str | None = None
+    remedy: str = ""  # what brings it back
 
     @property
     def change_key(self) -> tuple[object, ...]:
         """The fields whose change triggers a new list. `reason` may contain numbers that change constantly."""
-        return self.uuid, self.index, self.fit, self.verdict, self.signal
+        return self.uuid, self.index, self.fit, self.verdict, self.signal, self.remedy
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -43,7 +45,7 @@ class GpuFitness:
             "slot": self.slot,
             "serial": self.serial,
             "fit": self.fit,
-            "reason": self.reason[:1000],
+            "reason": "; ".join(filter(None, (self.reason[:1000], self.remedy))),
             "verdict": self.verdict.value,
         }
 
@@ -113,9 +115,9 @@ def _assess_gpu(tracker: HealthTracker, uuid: str, covered: bool, foreign_pids: 
     gpu = tracker.gpus[uuid]
     assessment = gpu.assessment
     health = ": ".join(filter(None, ((assessment.signal or "").replace(":", " "), assessment.reason)))
-    enforcing = tracker.mode is not Mode.OBSERVE
+    enforcing, remedy = tracker.mode is not Mode.OBSERVE, ""
     if enforcing and assessment.verdict.removes_gpu:
-        fit, reason = False, health
+        fit, reason, remedy = False, health, describe_remedy(tracker, uuid)
     elif enforcing and tracker.state.get_record(uuid).history.quarantined is not None:
         fit, reason = False, "in quarantine until it is released"
     elif enforcing and (unresponsive := tracker.unresponsive_reason(uuid)):
@@ -129,4 +131,4 @@ def _assess_gpu(tracker: HealthTracker, uuid: str, covered: bool, foreign_pids: 
         fit, reason = False, "; ".join(filter(None, (f"in use by another process (pid {pids})", health)))
     else:
         fit, reason = True, health
-    return GpuFitness(uuid, gpu.index, fit, reason, assessment.verdict, assessment.signal, gpu.slot, gpu.serial)
+    return GpuFitness(uuid, gpu.index, fit, reason, assessment.verdict, assessment.signal, gpu.slot, gpu.serial, remedy)

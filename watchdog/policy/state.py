@@ -1,4 +1,4 @@
-"""The state that survives a watchdog restart: each GPU's failures, quarantine, topology and last verdict.
+"""The state that survives a watchdog restart: each GPU's failures, quarantine, repair, topology and last verdict.
 
 It is one JSON file that is replaced atomically. Monitoring matters more than history, so a corrupt file is moved aside,
 and state stays in memory while the disk fails. Several nodes may share the file in a home directory, so each watchdog
@@ -14,12 +14,21 @@ import secrets
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from watchdog.errors import StateError
 from watchdog.policy.evidence import EMPTY_TOPOLOGY, TOPOLOGY_SIGNALS, Topology
-from watchdog.policy.verdict import GpuHistory, Verdict, VerdictPolicy, should_quarantine
+from watchdog.policy.verdict import (
+    GpuHistory,
+    Repair,
+    RepairAction,
+    RepairState,
+    Verdict,
+    VerdictPolicy,
+    should_quarantine,
+)
 from watchdog.system.logs import log
 from watchdog.system.runtime_dir import can_create_dir
 from watchdog.system.temp_files import remove_stale_temp_files, temp_path
@@ -28,6 +37,7 @@ STATE_VERSION = 1
 STATE_FILE_NAME = "watchdog-state.json"
 MAX_HISTORY_ENTRIES = 100
 RECORD_TTL_S = 30 * 24 * 3600.0
+_OPTIONAL_FIELDS = "events", "repair"
 BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -69,8 +79,12 @@ class GpuRecord:
     wired: SavedTopology | None = None
 
     def is_expired(self, now: float) -> bool:
-        last_activity = max(self.seen, *self.history.failures, *self.history.restarts, 0.0)
+        history = self.history
+        last_activity = max(self.seen, 0.0, *history.failures, *history.restarts, *chain(*history.events.values()))
         return last_activity <= now - RECORD_TTL_S and not self.history.quarantined
+
+
+_EMPTY_RECORD = GpuRecord()
 
 
 class _Snapshot(NamedTuple):
@@ -125,6 +139,8 @@ class StateStore:
                 tuple(sorted({*old.history.failures, *new.history.failures})[-MAX_HISTORY_ENTRIES:]),
                 tuple(sorted({*old.history.restarts, *new.history.restarts})[-MAX_HISTORY_ENTRIES:]),
                 new.history.quarantined or old.history.quarantined,
+                {**old.history.events, **new.history.events},
+                new.history.repair or old.history.repair,
             )
             self._records[gpu] = replace(new, history=history, wired=new.wired or old.wired)
         self.needs_reload = False
@@ -134,7 +150,17 @@ class StateStore:
         return tuple(self._records)
 
     def get_record(self, gpu: str) -> GpuRecord:
-        return self._records.get(gpu, GpuRecord())
+        record = self._records.get(gpu, _EMPTY_RECORD)
+        if (repair := record.history.repair) and repair.boot != self._boot_id and repair.state is not RepairState.DONE:
+            return replace(record, history=replace(record.history, repair=None))  # a reboot resets every GPU
+        return record
+
+    def set_events(self, gpu: str, events: Mapping[str, tuple[float, ...]]) -> None:
+        self._update(gpu, history=replace(self.get_record(gpu).history, events=events))
+
+    def set_repair(self, gpu: str, repair: Repair | None) -> None:
+        repair = repair and replace(repair, boot=self._boot_id)
+        self._update(gpu, history=replace(self.get_record(gpu).history, repair=repair))
 
     def mark_seen(self, gpu: str, wall_time: float) -> None:
         if wall_time - self.get_record(gpu).seen > 3600:  # avoid a write at each poll
@@ -194,6 +220,8 @@ class StateStore:
         new = GpuHistory(
             tuple(time for time in old.failures if time > wall_time),
             tuple(time for time in old.restarts if time > wall_time),
+            events={signal: times for signal, times in old.events.items() if max(times) > wall_time},
+            repair=old.repair if old.repair and old.repair.at > wall_time else None,
         )
         if new == old or (old.quarantined is not None and old.quarantined > wall_time):
             return False
@@ -275,7 +303,8 @@ def _read_boot_id() -> str:
 
 def _record_to_json(record: GpuRecord) -> dict[str, Any]:
     wired = {} if record.wired is None else {"wired": asdict(record.wired)}
-    return {"seen": record.seen, "verdict": record.verdict, **asdict(record.history), **wired}
+    history = {name: value for name, value in asdict(record.history).items() if value or name not in _OPTIONAL_FIELDS}
+    return {"seen": record.seen, "verdict": record.verdict, **history, **wired}
 
 
 def _parse_saved_topology(fields: Any) -> SavedTopology | None:
@@ -286,6 +315,10 @@ def _parse_saved_topology(fields: Any) -> SavedTopology | None:
     return SavedTopology(
         wiring, str(fields["boot"]), float(fields["since"]), out_for if out_for in TOPOLOGY_SIGNALS else None
     )
+
+
+def _parse_repair(action: str, state: str, at: float, error: str, boot: str) -> Repair:
+    return Repair(RepairAction(action), RepairState(state), float(at), str(error), str(boot))
 
 
 def _read_records(path: Path) -> dict[str, GpuRecord]:
@@ -313,6 +346,8 @@ def _parse_records(body: Any) -> dict[str, GpuRecord]:
             tuple(map(float, fields["failures"])),
             tuple(map(float, fields["restarts"])),
             None if quarantined is None else float(quarantined),
+            {signal: tuple(map(float, times)) for signal, times in fields.get("events", {}).items() if times},
+            _parse_repair(**repair) if (repair := fields.get("repair")) else None,
         )
         wired = _parse_saved_topology(fields.get("wired"))
         records[gpu] = GpuRecord(history, Verdict(fields["verdict"]), float(fields["seen"]), wired)

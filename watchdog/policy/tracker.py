@@ -12,7 +12,15 @@ from functools import partial
 from typing import Any
 
 from watchdog.bindings import Binding, Bindings
-from watchdog.policy.evidence import TOPOLOGY_FIELDS, TOPOLOGY_SIGNALS, EvidenceLog, GpuObserver, Topology
+from watchdog.policy.evidence import (
+    TOPOLOGY_FIELDS,
+    TOPOLOGY_SIGNALS,
+    TRAINING_S,
+    Evidence,
+    EvidenceLog,
+    GpuObserver,
+    Topology,
+)
 from watchdog.policy.signals import SignalClass, SignalTable
 from watchdog.policy.state import StateStore
 from watchdog.policy.verdict import (
@@ -42,8 +50,8 @@ Target = str | tuple[int, int]  # a GPU's UUID, or (rank, incarnation)
 UNRESPONSIVE_SIGNALS = frozenset({"driver_error", "driver_stalled", "driver_wedged"})
 """Conditions that make a GPU unusable while they last, without proving that it is faulty."""
 
-LINK_TRAINING_GRACE_S = 60.0
-"""A GPU that no process had open while the watchdog was down may need this long to train its links and register."""
+MIN_REFRESH_S = 10.0
+"""A `suspect` verdict is sent again with its current figures whenever its age has doubled."""
 
 
 class Mode(StrEnum):
@@ -133,6 +141,7 @@ class GpuHealthRecord(HealthRecord):
     failure_times: tuple[float, ...] = ()  # when it last failed, preceded by `drain_deferred_at` if that was set
     drain_deferred_at: float | None = None  # start of the wait for a peer that reports the same link error
     hung_incarnation: int | None = None  # the last rank whose hang was counted against this GPU
+    saved_events: Mapping[str, tuple[float, ...]] | None = None  # in monotonic time; None until they are restored
     previously_removed: bool = False  # an earlier watchdog removed it, and it is not yet known to be healthy
 
 
@@ -160,7 +169,7 @@ class HealthTracker:
     def gpu_record(self, uuid: str) -> GpuHealthRecord:
         if uuid not in self.gpus:
             log = EvidenceLog()
-            grace_s = 0.0 if self.state.get_topology_fault(uuid) else LINK_TRAINING_GRACE_S
+            grace_s = 0.0 if self.state.get_topology_fault(uuid) else TRAINING_S
             observer = GpuObserver(self._table, log, self.state.get_topology(uuid), grace_s)
             was_removed = self.state.get_record(uuid).verdict.removes_gpu
             self.gpus[uuid] = GpuHealthRecord(log, observer=observer, previously_removed=was_removed)
@@ -190,8 +199,10 @@ class HealthTracker:
         errors = sorted({str(readings[uuid].get("error")) for uuid in failing})
         self.driver_error = f"all GPUs return errors: {'; '.join(errors)}" if all_failing else None
         self._propagate_releases({uuid: gpus[uuid].observer for uuid in gpus if readings[uuid]["status"] == "ok"}, now)
+        self._compare_neighbors([gpu for uuid, gpu in gpus.items() if readings[uuid]["status"] == "ok"], now)
         # A condition that all GPUs have drains none, because no other GPU would be better.
-        conditions = [frozenset(item.signal for item in gpu.log.entries(now) if item.active) for gpu in gpus.values()]
+        logs = (gpu.log.entries(now) for gpu in gpus.values())
+        conditions = [frozenset(item.signal for item in log if self._is_ongoing(item, now)) for log in logs]
         shared = frozenset.intersection(*conditions) if len(conditions) > 1 else frozenset()
         # Links or a fabric that have worked on no GPU since startup may be off on purpose.
         shared |= TOPOLOGY_SIGNALS.difference(*(gpu.observer.seen_working for gpu in self.gpus.values()))
@@ -200,6 +211,27 @@ class HealthTracker:
         removed = {gpu.slot for gpu in self.gpus.values() if gpu.slot and gpu.assessment.verdict.removes_gpu}
         for gpu in gpus.values():
             gpu.observer.ignore_links_to(removed - {gpu.slot}, now)
+
+    def _is_ongoing(self, item: Evidence, now: float) -> bool:
+        """GPUs that share a fault which comes and goes need not have it at the same moment."""
+        if not item.earlier or item.active:
+            return item.active
+        hold_s = self._table.rule(item.signal).hold_s
+        return item.age(now) < hold_s and item.total_duration(now, hold_s) >= hold_s / 2
+
+    @staticmethod
+    def _compare_neighbors(gpus: Collection[GpuHealthRecord], now: float) -> None:
+        best: dict[str, dict[str, float]] = {gpu.name: {} for gpu in gpus}
+        for gpu in gpus:
+            for signal, value in gpu.observer.measures.items():
+                best[gpu.name][signal] = max(best[gpu.name].get(signal, 0), value)
+        for gpu in gpus:
+            gpu.observer.compare(best[gpu.name], now)
+
+    def forget_evidence(self, uuid: str) -> None:
+        """The GPU has been repaired."""
+        self.gpus[uuid].log.clear()
+        self.gpus[uuid].previously_removed = False
 
     def _propagate_releases(self, observers: Mapping[str, GpuObserver], now: float) -> None:
         """If a released GPU lost the same links or registration as all others, accept that loss for all of them.
@@ -267,6 +299,7 @@ class HealthTracker:
         assessments: dict[str, Assessment] = {}
         # Go in the order of deferral, so that only the first end of a failing link is drained.
         for uuid, gpu in sorted(self.gpus.items(), key=lambda pair: pair[1].drain_deferred_at or 0.0):
+            self._keep_events(uuid, gpu, wall_time - now)
             assessments[uuid] = self._assess_gpu(uuid, gpu, now, wall_time)
             gpu.previously_removed = gpu.previously_removed and self._may_be_unhealthy(uuid, now, wall_time)
             if assessments[uuid].verdict.removes_gpu and not gpu.assessment.verdict.removes_gpu:
@@ -289,6 +322,19 @@ class HealthTracker:
                     assessment = gpu_assessment
             updates.append(self._issue_update(key, self.ranks[key], assessment, wall_time))
         return sorted(filter(None, updates), key=lambda update: -update.verdict.severity)
+
+    def _keep_events(self, uuid: str, gpu: GpuHealthRecord, clock_offset_s: float) -> None:
+        """Carry the events that count over a day through restarts."""
+        if gpu.saved_events is None:
+            gpu.saved_events = {}
+            for signal, times in self.state.get_record(uuid).history.events.items():
+                for at in times:
+                    gpu.log.record_event(signal, min(at - clock_offset_s, self._now))
+        log = gpu.log.entries(self._now)
+        events = {item.signal: item.times for item in log if self._table.rule(item.signal).day_count}
+        if events != gpu.saved_events:
+            gpu.saved_events = events
+            self.state.set_events(uuid, {name: tuple(t + clock_offset_s for t in at) for name, at in events.items()})
 
     def unresponsive_reason(self, uuid: str) -> str | None:
         """Return the reason if the driver does not respond for this GPU, which keeps new ranks off it."""
@@ -329,7 +375,9 @@ class HealthTracker:
         history = self.state.get_record(uuid).history
         peers = [peer for peer in self.gpus.values() if peer is not gpu]
         peer_failures = [time for peer in peers for time in peer.failure_times]
-        evidence, link_errors = discount_peer_link_errors(gpu.log.entries(now), peer_failures)
+        evidence, link_errors = discount_peer_link_errors(
+            list(map(self._drop_shared, gpu.log.entries(now))), peer_failures
+        )
         peer_evidence = [item for peer in peers for item in peer.log.entries(now)] if evidence else []
         node_signals = find_shared_reboots(evidence, peer_evidence, now)
         suppressed = find_node_wide_conditions(evidence, peer_evidence, self._shared_until, self._table, now)
@@ -348,6 +396,11 @@ class HealthTracker:
         if gpu.drain_deferred_at is not None and now - gpu.drain_deferred_at < PEER_FAILURE_WINDOW_S:
             return assess(suppressed | {error.signal: "on another GPU too"}, node_signals, excluded)
         return assessment
+
+    def _drop_shared(self, item: Evidence) -> Evidence:
+        """Episodes from a time when all GPUs had the condition do not add up."""
+        since = self._shared_until.get(item.signal)
+        return item if since is None else replace(item, earlier=tuple(one for one in item.earlier if one[0] > since))
 
     def _may_be_unhealthy(self, uuid: str, now: float, wall_time: float) -> bool:
         """Return whether it is too early to trust a GPU that an earlier watchdog removed.
@@ -387,7 +440,7 @@ class HealthTracker:
             self.state.set_topology_fault(uuid, assessment.signal if removes else None, wall_time)
         if removes and not was_removed:
             self.state.mark_seen(uuid, wall_time)
-            if assessment.signal != "quarantine":
+            if assessment.signal not in ("quarantine", "repair_pending", "repair_failed"):
                 self.state.add_failure(uuid, self.policy, wall_time)
         if uuid.startswith("GPU-") or assessment.verdict is not Verdict.OK:
             self.state.set_verdict(uuid, assessment.verdict)
@@ -408,8 +461,11 @@ class HealthTracker:
         held = None if in_force else self._hold_reason(target, assessment, now)
         act = assessment.verdict.is_actionable and held is None
         unchanged = old is not None and same_verdict and (old.act, old.held) == (act, held) and not record.resend
-        if old is not None and unchanged and (not act or (in_force and old.signal == assessment.signal)):
-            return None
+        if old is not None and unchanged and old.signal == assessment.signal:
+            is_due = wall_time - old.wall_time > max(old.wall_time - record.since, MIN_REFRESH_S)
+            is_stale = (is_due and old.reason != assessment.reason) or not incarnations <= old.incarnations
+            if in_force if act else assessment.verdict is not Verdict.SUSPECT or not is_stale:
+                return None
         record.resend = False
         became_failure = old is not None and old.signal == DRAIN_P2P_SIGNAL and assessment.is_failure
         if act and (not in_force or became_failure):

@@ -1,7 +1,7 @@
 """Pure functions that derive verdicts from evidence, policy and history, and the circuit breaker that limits them.
 
 - An `exclude` signal applies at the first report, and until `probation_s` after the last.
-- A `drain` signal must be confirmed: it persists, repeats, or coincides with a second signal on the same GPU. It is
+- A `drain` signal must be confirmed: its episodes add up, or it repeats or coincides with a second signal. It is
   suppressed if all GPUs have it, or if it is a link error and another GPU has just failed.
 - A `restart-rank` signal must be confirmed by a stalled rank, or by repetition if the rank has no heartbeat. A rank
   that makes progress is never restarted for an Xid, which may have come from another program.
@@ -32,6 +32,7 @@ SAME_EVENT_SIGNALS = (
 
 NVLINK_SIGNALS = _NVLINK5_XIDS | {"xid:74", "nvlink_error_rate", "nvlink_recovery_rate"}  # reported by both link ends
 PEER_FAILURE_WINDOW_S = 5.0  # link errors this close to another GPU's failure are attributed to that GPU
+EPISODES_SHOWN_S = 300.0
 NODE_FAULT_WINDOW_S = 5.0  # a node-wide problem appears on all GPUs, or clears, within this time
 
 REBOOT_SIGNALS = frozenset({"recovery_action:2", "recovery_action:7"})
@@ -77,13 +78,33 @@ class VerdictPolicy:
     max_exclusions: int = 2  # also limits, separately, the restarts of ranks that do not block their peers
     exclusion_window_s: float = 600.0
     quarantine_failures: int = 3
-    quarantine_window_s: float = 24 * 3600.0
+    quarantine_window_s: float = 7 * 24 * 3600.0
     repeat_restarts: int = 3
     repeat_window_s: float = 3600.0
     stall_s: float = 1.0  # how long a rank must stall to confirm an Xid on its GPU
     standstill_s: float = 30.0
     """The maximum extra time for a stalled group beyond the hang timeout. It is long, because if all ranks are merely
     slow, none responds to a fence and all are lost."""
+
+
+class RepairAction(StrEnum):
+    RESET = "reset"
+    REBOOT = "reboot"
+
+
+class RepairState(StrEnum):
+    PENDING = "pending"
+    DONE = "done"
+    FAILED = "failed"
+
+
+@dataclass(frozen=True)
+class Repair:
+    action: RepairAction
+    state: RepairState
+    at: float  # when it was requested
+    error: str = ""
+    boot: str = ""
 
 
 @dataclass(frozen=True)
@@ -93,6 +114,8 @@ class GpuHistory:
     failures: tuple[float, ...] = ()  # when it was taken out of service
     restarts: tuple[float, ...] = ()  # when a rank on it hung
     quarantined: float | None = None  # when its quarantine began
+    events: Mapping[str, tuple[float, ...]] = field(default_factory=dict)  # of the signals that have a `day_count`
+    repair: Repair | None = None  # the last one
 
 
 @dataclass(frozen=True)
@@ -185,7 +208,13 @@ def _combine(candidates: list[Assessment]) -> Assessment:
     """Return the most severe assessment with the evidence of all. On a tie, the GPU's own fault comes first."""
     if not candidates:
         return HEALTHY
-    candidates.sort(key=lambda item: (-item.verdict.severity, item.of_host, item.signal == DRAIN_P2P_SIGNAL))
+
+    def order(item: Assessment) -> tuple[int, ...]:
+        is_over = item.verdict is Verdict.SUSPECT and not any(one.active for one in item.evidence)
+        is_news = item.signal == "repair_failed"
+        return -item.verdict.severity, item.of_host, item.signal == DRAIN_P2P_SIGNAL, is_over, not is_news
+
+    candidates.sort(key=order)
     return replace(candidates[0], evidence=tuple(item for candidate in candidates for item in candidate.evidence))
 
 
@@ -313,7 +342,9 @@ def _assess_node_signal(item: Evidence, table: SignalTable, policy: VerdictPolic
 
 
 def _has_lasted(item: Evidence, rule: SignalRule, now: float) -> bool:
-    return item.until is None or item.duration(now) >= rule.hold_s
+    adds_up = rule.cls is SignalClass.DRAIN and item.signal != DRAIN_P2P_SIGNAL
+    seconds = item.total_duration(now, rule.hold_s) if adds_up else item.duration(now)
+    return item.until is None or seconds >= rule.hold_s
 
 
 def _coincide(first: Evidence, second: Evidence, window_s: float, now: float) -> bool:
@@ -379,6 +410,8 @@ def _assess_history(
     reasons = {}
     if history.quarantined is not None:
         reasons["quarantine"] = f"{len(history.failures)} failures"
+    if history.repair is not None and history.repair.state is not RepairState.DONE:
+        reasons[f"repair_{history.repair.state}"] = history.repair.error or history.repair.action
     hangs = sum(time >= wall_time - policy.repeat_window_s for time in history.restarts)
     if policy.repeat_restarts and hangs >= policy.repeat_restarts:
         reasons["repeat_offender"] = f"{hangs} hangs within {policy.repeat_window_s:g} s"
@@ -391,7 +424,8 @@ def _assess_history(
 
 def _describe_evidence(rule: SignalRule, item: Evidence, now: float) -> str:
     detail = ", ".join(f"{name} {value}" for name, value in item.detail.items() if value is not None)
-    count = f"{len(item.times)} times" if item.until is None and len(item.times) > 1 else ""
+    occurrences = len(item.times) + sum(end > now - EPISODES_SHOWN_S for _, end in item.earlier)
+    count = f"{occurrences} times" if occurrences > 1 else ""
     duration = f"for {item.duration(now):.1f} s" if item.until is not None and item.duration(now) >= 1 else ""
     extra = "; ".join(filter(None, (detail, count, duration)))
     return f"{rule.name} ({extra})" if extra else rule.name

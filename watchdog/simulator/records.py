@@ -14,11 +14,17 @@ MEMORY_BYTES = 80 << 30
 MEMORY_USED_BYTES = 1 << 30
 TEMPERATURE_C = 45
 POWER_MW = 120_000
+PCIE_LANES = 16
 
-FABRIC_COMPLETED = 3
+FABRIC_IN_PROGRESS, FABRIC_COMPLETED = 2, 3
 FABRIC_HEALTHY_MASK = 0x1AA  # bandwidth, routes, access and configuration all good (NVML_GPU_FABRIC_HEALTH_MASK_*)
-FABRIC_ROUTE_UNHEALTHY_MASK = FABRIC_HEALTHY_MASK & ~0x30 | 0x10
-FABRIC_HEALTHY, FABRIC_UNHEALTHY = 1, 2  # NVML_GPU_FABRIC_HEALTH_SUMMARY_*
+FABRIC_HEALTHY, FABRIC_UNHEALTHY, FABRIC_LIMITED = 1, 2, 3  # NVML_GPU_FABRIC_HEALTH_SUMMARY_*
+FABRIC_FAULTS = {
+    "route": {"fabric_health": FABRIC_HEALTHY_MASK & ~0x30 | 0x10, "fabric_summary": FABRIC_UNHEALTHY},
+    "bandwidth": {"fabric_health": FABRIC_HEALTHY_MASK & ~0x3 | 0x1, "fabric_summary": FABRIC_LIMITED},
+    "partition": {"fabric_health": FABRIC_HEALTHY_MASK | 0x2000, "fabric_summary": FABRIC_LIMITED},
+    "not-joined": {"fabric_state": FABRIC_IN_PROGRESS},
+}
 
 
 class Throttle(StrEnum):
@@ -77,6 +83,7 @@ def reset_to_healthy(record: GpuRecord) -> None:
         nvlinks_up=(1 << record.nvlinks) - 1,
         fabric_state=FABRIC_COMPLETED,
         fabric_clique=1,
+        pcie_width=PCIE_LANES,
         fabric_health=FABRIC_HEALTHY_MASK,
         fabric_summary=FABRIC_HEALTHY,
     )
@@ -141,6 +148,9 @@ def list_faults(record: GpuRecord) -> list[str]:
         (down, f"NVLink down: {', '.join(down)}"),
         (any(map(any, record.nvlink_errors)), "NVLink errors"),
         (record.fabric_summary == FABRIC_UNHEALTHY, "fabric unhealthy"),
+        (record.fabric_summary == FABRIC_LIMITED, "fabric degraded"),
+        (record.fabric_state != FABRIC_COMPLETED, "fabric not joined"),
+        (record.pcie_width != PCIE_LANES, f"PCIe width {record.pcie_width}"),
         (record.process, f"in use by process {record.process}"),
         (record.pcie_replays, f"{record.pcie_replays} PCIe replays"),
     )

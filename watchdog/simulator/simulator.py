@@ -12,8 +12,8 @@ from typing import Self
 from watchdog.simulator.library import SimulatorError, library_dir
 from watchdog.simulator.records import (
     CLOCK_REASONS,
-    FABRIC_ROUTE_UNHEALTHY_MASK,
-    FABRIC_UNHEALTHY,
+    FABRIC_FAULTS,
+    PCIE_LANES,
     GpuState,
     Throttle,
     find_gpu_index,
@@ -205,10 +205,13 @@ class Simulator:
         """Clear all faults and counters, which unblocks hanging calls. Unsupported features stay unsupported."""
         self._update(gpu, reset_to_healthy)
 
-    def nvlink_down(self, gpu: int | str, link: int) -> None:
+    def nvlink_down(self, gpu: int | str, link: int | None, *, up: bool = False) -> None:
+        """Take a link down, or all for None. With `up`, bring it back."""
+
         def change(record: GpuRecord) -> None:
-            require_link(record, link)
-            record.nvlinks_up &= ~(1 << link)
+            require_link(record, link or 0)
+            mask = (1 << record.nvlinks) - 1 if link is None else 1 << link
+            record.nvlinks_up = record.nvlinks_up | mask if up else record.nvlinks_up & ~mask
 
         self._update(gpu, change)
 
@@ -223,9 +226,26 @@ class Simulator:
 
         self._update(gpu, change)
 
-    def fabric_unhealthy(self, gpu: int | str) -> None:
-        """Report an unhealthy fabric route to this GPU."""
-        self._set_fields(gpu, fabric_health=FABRIC_ROUTE_UNHEALTHY_MASK, fabric_summary=FABRIC_UNHEALTHY)
+    def fabric_unhealthy(self, gpu: int | str, fault: str = "route") -> None:
+        """Report one of the `FABRIC_FAULTS`."""
+        self._set_fields(gpu, **FABRIC_FAULTS[fault])
+
+    def pcie_width(self, gpu: int | str, lanes: int) -> None:
+        self._set_fields(gpu, pcie_width=require_range("PCIe lanes", lanes, 1, PCIE_LANES))
+
+    def reset(self, gpu: int | str, seconds: float = 0.0) -> None:
+        """Take this long, and clear what a real reset clears. Raise SimulatorError if the GPU is lost or in use."""
+        records = self._state.read_all()
+        record = records[find_gpu_index(records, gpu)]
+        if record.lost or record.process:
+            raise SimulatorError("the GPU is lost" if record.lost else "the GPU is in use by another client")
+        time.sleep(seconds)
+
+        def change(record: GpuRecord) -> None:
+            record.reset_required = record.recovery_action = record.remap_pending = record.error = record.hang = 0
+            record.ecc[0][0] = record.ecc[1][0] = 0
+
+        self._update(gpu, change)
 
     def pcie_replays(self, gpu: int | str, count: int = 1) -> None:
         """Add `count` PCIe replays. The 32-bit counter wraps, as in the real driver."""

@@ -20,7 +20,7 @@ from typing import Any, Self
 from watchdog.policy.state import write_atomically
 from watchdog.simulator.library import CONTROL_LIBRARY, NoState, SimulatorError, library_dir
 
-LAYOUT_VERSION = 1
+LAYOUT_VERSION = 2
 MAX_GPUS = 72
 LOST_LISTED = 2
 NVLINKS = 18
@@ -93,6 +93,7 @@ class GpuRecord(Structure):
         ("fabric_summary", c_uint32),
         ("error", c_uint32),
         ("process", c_uint32),
+        ("pcie_width", c_uint32),
         ("fabric_cluster", c_uint8 * 16),
     ]
 

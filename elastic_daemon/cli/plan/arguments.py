@@ -15,8 +15,8 @@ DEFAULT_MTBF_HOURS: Final = 50_000.0
 """MTBF of one GPU with its share of node and network. "The Llama 3 Herd of Models" (arXiv 2407.21783, section 3.3.4)
 had 419 unexpected interruptions in 54 days on 16,384 H100s, or one per 50,700 GPU hours. GPU faults caused 60 %."""
 
-DEFAULT_REPAIR_HOURS: Final = 24.0
-"""Assumed time until a lost GPU or its replacement serves again. A reset takes minutes, a new part days."""
+DEFAULT_REPAIR_HOURS: Final = 133.0
+"""The mean in a public year of faults on 400 nodes (docs/planning.md). The median is 20 hours."""
 
 DEFAULT_RECOVERY_S: Final = 1.0
 """Conservative assumption for the pause of a shrink or rejoin. `elastic-daemon drill` measures the real one."""

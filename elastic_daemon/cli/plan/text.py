@@ -102,12 +102,8 @@ def format_gib(size: float) -> str:
 
 
 def format_availability(unavailability: float) -> str:
-    """Format the availability as a percentage with two digits after its nines."""
-    percent_down = 100 * unavailability
-    digits = 2
-    while digits < 12 and percent_down < 10 ** (1 - digits):
-        digits += 1
-    return f"{100 - percent_down:.{digits}f}%"
+    """The model is too rough for more digits."""
+    return f"{100 - 100 * unavailability:.2f}%" if unavailability >= 1e-4 else ">99.99%"
 
 
 def _format_ranks(plan: Plan, ranks: int) -> str:

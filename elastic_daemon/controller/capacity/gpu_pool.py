@@ -90,6 +90,7 @@ class GpuPool:
         self._avoided: dict[int, tuple[str, ...]] = {}  # by rank: the GPUs on which it kept failing, oldest first
         self._insufficient_sets: set[tuple[str, ...]] = set()  # reduced GPU sets on which a start failed
         self._barred_retries: dict[str, tuple[int, float]] = {}  # by GPU: retries so far, and the time of the next
+        self._suspects: set[str] = set()  # the last choice of any rank
         self._inherited: set[str] = set()  # in use at a supervisor failover, and not reported since
         self._unlocated: set[int] = set()  # ranks that started without an assignment, and have not reported a GPU
         self._pending_report: tuple[tuple[GpuSeen, ...], float] | None = None  # the last list and its time, if unknown
@@ -155,6 +156,7 @@ class GpuPool:
             return self._adopt_pending_report()
         listed = {gpu.uuid: gpu for gpu in gpus}
         self.worker_nodes = set(map(gpu_node, listed)) - {""}
+        self._suspects = {uuid for uuid, gpu in listed.items() if gpu.is_suspect}
         for uuid in self._gpus.keys() - listed.keys():
             node = gpu_node(uuid)
             if node and (node not in self.worker_nodes or self._gpus[uuid] == _NOT_REPORTED):
@@ -320,6 +322,10 @@ class GpuPool:
             free_by_node[gpu_node(uuid)] += max(0, self._ranks_per_gpu - used[uuid]) if uuid in uuids else 0
         return {node: free // self._shards for node, free in free_by_node.items()}
 
+    def describe_lost(self) -> dict[str, str]:
+        """Return why each barred, unfit or missing GPU is out of service, and what brings it back."""
+        return {uuid: self.unusable_reason(uuid) for uuid in self._gpus if self._is_lost(uuid)}
+
     def lost_worker_gpus(self) -> list[str]:
         """Return the barred, unfit and missing GPUs of the worker nodes that are staying."""
         nodes = self.worker_nodes - self.leaving_nodes
@@ -363,7 +369,8 @@ class GpuPool:
         # avoids come last, in rotation.
         avoided = set(chain(*self._avoided.values())).difference(previous)
         turns = {uuid: turn for turn, uuid in enumerate(self._avoided.get(rank, ()), start=1)}
-        preferred = sorted((*previous, *home, *self._gpus), key=lambda uuid: (turns.get(uuid, 0), uuid in avoided))
+        known = (*previous, *home, *self._gpus)
+        preferred = sorted(known, key=lambda uuid: (turns.get(uuid, 0), uuid in self._suspects, uuid in avoided))
         used = self._process_counts({rank})
         free = {uuid: n for uuid in preferred if uuid in candidates and (n := self._ranks_per_gpu - used[uuid]) > 0}
         for node in dict.fromkeys(map(gpu_node, free)):

@@ -3,8 +3,9 @@
 A node becomes ready only when the whole group has settled, so a new pod holds the budget until its predecessor's ranks
 and replicas are back, wherever they restart. It then stays ready until it has trouble of its own: a budget refuses
 every eviction while another pod is unready, including that of the bad pod. For the same reason, a node waits only for
-changes that end by themselves, not for ranks that keep failing or have no GPU. The exception is a group that cannot
-lose another node: then exactly one bad node is unready, so that only this one can be evicted.
+changes that end by themselves, not for ranks that keep failing or have no GPU. The exception is a group that stays
+short of ranks: then exactly one bad node is unready, so that it can be evicted first, and so that a remediation system
+such as NVSentinel stops waiting for its pod to end.
 """
 
 from collections import Counter
@@ -82,16 +83,12 @@ class NodeReadiness:
                 missing.add(rank)
             elif rank not in capacity.waiting_for_gpu:  # a waiting rank may get a GPU on any node
                 troubles[gpus.rank_node(rank)] = f"rank {rank} is not active"
-        is_at_risk = core.phase is Phase.UNAVAILABLE or (missing and core.policy.survive_nodes)
-        if is_at_risk and (node := self._node_to_repair(missing)):
-            troubles[node] = "the node has lost a GPU or a rank, and the group cannot lose another node"
+        if (core.phase is Phase.UNAVAILABLE or missing) and (node := self._node_to_repair(missing)):
+            troubles[node] = "the node has lost a GPU or a rank, and no other can replace it"
         return troubles | dict.fromkeys(gpus.leaving_nodes, "the node is leaving")
 
     def _node_to_repair(self, missing: set[int]) -> str | None:
-        """Return a bad node, if the missing ranks have left the group unable to lose another one."""
         core, gpus = self._core, self._capacity.gpus
         sizes = Counter(gpus.rank_node(record.rank) for record in core.serving_ranks)
-        if core.can_spare(max((sizes[node] for node in gpus.worker_nodes), default=0)):
-            return None
         bad = {*map(gpu_node, gpus.lost_worker_gpus()), *map(gpus.rank_node, missing)} & gpus.worker_nodes
         return self._replacer.next_node() or min(bad, key=lambda node: (sizes[node], node), default=None)

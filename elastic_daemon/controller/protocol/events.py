@@ -435,6 +435,7 @@ class GpuSeen:
     reason: str = ""
     pci_address: str | None = field(default=None, compare=False)
     serial: str | None = field(default=None, compare=False)
+    is_suspect: bool = False
 
 
 @dataclass(frozen=True)

@@ -127,3 +127,4 @@ class HealthSnapshot:
     capacity: Mapping[str, int] = field(default_factory=dict)  # by node: the ranks that its usable GPUs can hold
     autoscale: AutoscaleReport | None = None  # None if autoscaling is off
     cache_generation: int = 0
+    gpus_out: Mapping[str, str] = field(default_factory=dict)  # with the reasons

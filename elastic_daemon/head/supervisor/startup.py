@@ -71,6 +71,7 @@ class Startup:
         else:
             self.links.ranks.set_rendezvous(prepared.store)
             controller = self._make_controller(prepared.config)
+            controller.capacity.incidents.incidents = self.persistence.incidents
             return controller, controller.start(time.monotonic())
         links, controller = self.links, self._make_controller(prepared.config)
         frontend = FrontendState.DOWN

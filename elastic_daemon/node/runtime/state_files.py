@@ -1,4 +1,4 @@
-"""JSON state files that survive a daemon restart: barred GPUs, and the number of ranks that an operator requested.
+"""JSON state files that survive a daemon restart: barred GPUs, their corruption, and the requested number of ranks.
 
 Files are replaced atomically. A corrupt file is logged and moved aside, because losing state is better than not
 serving.
@@ -8,14 +8,16 @@ import json
 import os
 import socket
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import structlog
 
+from elastic_daemon.controller.protocol import Incident
 from elastic_daemon.node.runtime.rank_files import try_unlink
 from elastic_daemon.settings.schema import AutoscaleMode, Settings
 from watchdog.policy.state import move_corrupt_file, write_atomically
@@ -24,6 +26,7 @@ log = structlog.get_logger(__name__)
 
 STATE_VERSION = 1
 BARRED_FILE_NAME = "barred-gpus.json"
+INCIDENTS_FILE_NAME = "corruption.json"
 TARGET_FILE_NAME = "target.json"
 
 
@@ -79,6 +82,23 @@ def _parse_barred(body: Mapping[str, Any]) -> dict[str, str]:
     if not all(isinstance(text, str) and text for pair in barred.items() for text in pair):
         raise ValueError("GPU UUIDs and reasons must be non-empty strings")
     return dict(barred)
+
+
+def load_incidents(settings: Settings) -> tuple[Incident, ...]:
+    def parse(body: Mapping[str, Any]) -> tuple[Incident, ...]:
+        return msgspec.convert(body["incidents"], tuple[Incident, ...])
+
+    return load_state(incidents_path(settings), "incidents", parse) or ()
+
+
+def save_incidents(settings: Settings, incidents: Collection[Incident], gpus: Collection[str | None]) -> None:
+    """Replace the incidents of these `gpus`, because other daemons may share the file."""
+    others = [one for one in load_incidents(settings) if one.gpu not in gpus]
+    save_state(incidents_path(settings), incidents=[*map(asdict, (*others, *incidents))])
+
+
+def incidents_path(settings: Settings) -> Path:
+    return settings.effective_state_dir / INCIDENTS_FILE_NAME
 
 
 @dataclass(frozen=True)

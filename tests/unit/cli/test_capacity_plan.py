@@ -106,9 +106,7 @@ def test_non_positive_ranks_or_memory_are_rejected(ranks: int, memory: float) ->
         list_options(DEEPSEEK, ranks, memory, FailureModel())
 
 
-@pytest.mark.parametrize(
-    ("unavailability", "text"), [(0.1, "90.00%"), (0.0076, "99.24%"), (8e-7, "99.999920%"), (0.0, "100.000000000000%")]
-)
+@pytest.mark.parametrize(("unavailability", "text"), [(0.1, "90.00%"), (0.0076, "99.24%"), (8e-7, ">99.99%")])
 def test_availability_format_keeps_two_digits_after_the_nines(unavailability: float, text: str) -> None:
     assert format_availability(unavailability) == text
 
@@ -306,7 +304,7 @@ def test_plan_prints_a_table_and_a_recommendation(capsys: pytest.CaptureFixture[
     lines = capsys.readouterr().out.splitlines()
     assert re.match(r"256 experts in 58 layers, 42 MiB .*15\.8 GiB.* 16 GPUs", lines[0])
     assert lines[4].split()[:6] == ["1", "18", "32", "58.6", "15.0", "0"]
-    assert any(line.startswith("recommended: --survive-losses 1") for line in lines)
+    assert any(line.startswith("recommended: --survive-losses 2") for line in lines)
     assert "--kv-bytes-per-token" in "".join(lines)  # it asks for what it cannot know
 
 
@@ -411,9 +409,9 @@ def test_plan_shows_the_host_memory_of_the_kv_pool(capsys: pytest.CaptureFixture
         return json.loads(capsys.readouterr().out)["kv_pool"]
 
     assert pool()["bytes_per_node"] == 0 < pool()["useful_bytes_per_rank"]
-    assert pool("--kv-pool-size", "4")["bytes_per_node"] == (8 + 1) * (4 << 30)
+    assert pool("--kv-pool-size", "4")["bytes_per_node"] == (8 + 2) * (4 << 30)
     run(*SIZE_FLAGS, *SIXTEEN_GPUS, "--local-ranks", "8", "--kv-pool-size", "4")
-    assert "36.0 GiB" in capsys.readouterr().out.partition("KV pool")[2]
+    assert "40.0 GiB" in capsys.readouterr().out.partition("KV pool")[2]
 
 
 def test_plan_fails_if_nothing_fits(capsys: pytest.CaptureFixture[str]) -> None:

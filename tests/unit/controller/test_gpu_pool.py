@@ -33,6 +33,12 @@ def gpu_of(gpus: GpuPool, rank: int) -> str | None:
     return next(iter(gpus.assigned(rank)), None)
 
 
+def test_a_suspect_gpu_is_the_last_choice():
+    gpus = pool("GPU-a", "GPU-b")
+    gpus.update([GpuSeen("GPU-a", True, is_suspect=True), GpuSeen("GPU-b", True)], 0.0)
+    assert [place(gpus, rank, 0.0) for rank in (0, 1)] == ["GPU-b", "GPU-a"]
+
+
 def test_ranks_get_their_home_gpus_immediately() -> None:
     gpus = pool("GPU-a", "GPU-b", ranks_per_gpu=2)
     assert [place(gpus, rank, 0.0) for rank in (3, 0, 2, 1, 4)] == ["GPU-b", "GPU-a", "GPU-b", "GPU-a", None]

@@ -117,6 +117,7 @@ def test_body() -> None:
         "in_flight",
         "ranks",
         "capacity",
+        "gpus_out",
         "watchdog",
         "last_recovery",
         "last_shrink",

@@ -223,12 +223,12 @@ def test_restarting_rank_makes_only_its_own_node_unready():
     assert shell.settle().unready == ""
 
 
-@pytest.mark.parametrize(("slots", "unready"), [(8, "a"), (16, "")])
-def test_missing_gpus_block_drains_only_if_the_group_cannot_lose_a_node(slots, unready):
+@pytest.mark.parametrize("slots", [8, 16])
+def test_one_node_with_a_missing_gpu_is_unready_so_that_remediation_goes_on(slots):
     shell = serving(slots=slots)
     shell.lose_gpu("GPU-a0@a")
     shell.lose_gpu("GPU-b0@b")
-    assert shell.settle().unready == unready
+    assert shell.settle().unready == "a"
     shell.list_nodes("abc")
     shell.run_until(lambda: not shell.unready)
 

@@ -298,6 +298,20 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetPcieReplayCounter(nvmlDevice_t device, uns
     return NVML_SUCCESS;
 }
 
+NVML_EXPORT nvmlReturn_t nvmlDeviceGetCurrPcieLinkWidth(nvmlDevice_t device, unsigned int *lanes)
+{
+    ENTER(device, SIM_NO_PCIE_REPLAY, lanes);
+    *lanes = gpu.pcie_width;
+    return NVML_SUCCESS;
+}
+
+NVML_EXPORT nvmlReturn_t nvmlDeviceGetMaxPcieLinkWidth(nvmlDevice_t device, unsigned int *lanes)
+{
+    ENTER(device, SIM_NO_PCIE_REPLAY, lanes);
+    *lanes = SIM_PCIE_LANES;
+    return NVML_SUCCESS;
+}
+
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetNvLinkState(nvmlDevice_t device, unsigned int link, unsigned int *active)
 {
     ENTER(device, SIM_NO_NVLINK, active);

@@ -30,9 +30,10 @@
 #include <stdint.h>
 
 #define SIM_MAGIC UINT64_C(0x314d49534c4d564e) /* "NVMLSIM1" */
-#define SIM_LAYOUT 1
+#define SIM_LAYOUT 2
 #define SIM_MAX_GPUS 72
 #define SIM_NVLINKS 18
+#define SIM_PCIE_LANES 16
 #define SIM_NVLINK_COUNTERS 5 /* as nvmlNvLinkErrorCounter_t: replay, recovery, CRC flit, CRC data, ECC data */
 #define SIM_EVENT_SLOTS 1024
 #define SIM_LOST_LISTED 2 /* a value of `lost` */
@@ -91,6 +92,7 @@ struct sim_gpu {
     uint32_t fabric_summary; /* NVML_GPU_FABRIC_HEALTH_SUMMARY_* */
     uint32_t error;          /* nvmlReturn_t, 0 for none */
     uint32_t process;        /* pid of a compute process, 0 for none */
+    uint32_t pcie_width;     /* lanes, of SIM_PCIE_LANES */
     uint8_t fabric_cluster[16];
 };
 

@@ -1,14 +1,15 @@
 """Saves what must outlive a supervisor: its snapshot, the state files, and the copy on the worker nodes."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.head.supervisor.links.build import Links
 from elastic_daemon.head.supervisor.state.snapshot import SupervisorSnapshot, save_snapshot
-from elastic_daemon.head.supervisor.state.writer import StateWriter, StoreAction
+from elastic_daemon.head.supervisor.state.writer import StateWriter, StoreAction, StoreIncidents
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
-from elastic_daemon.node.runtime.state_files import BARRED_FILE_NAME, load_barred
+from elastic_daemon.node.runtime.state_files import BARRED_FILE_NAME, INCIDENTS_FILE_NAME, load_barred, load_incidents
 from elastic_daemon.settings.schema import Device, Settings, WatchdogMode
 from watchdog.policy.state import STATE_FILE_NAME
 
@@ -21,6 +22,9 @@ class Persistence:
         self._inherited_barred = {} if predecessor is None else predecessor.barred
         on_disk = {} if predecessor is None else predecessor.barred_on_disk
         self.writer = StateWriter(links.get_settings(), self.save_snapshot, on_disk)
+        self.incidents: tuple[p.Incident, ...] = ()
+        """As last stored. They count against a GPU for a week, which spans many rollouts."""
+        self._corrupt_gpus = frozenset[str | None]()
         links.adapters.save_snapshot = self.save_snapshot
 
     @property
@@ -36,6 +40,7 @@ class Persistence:
             return
         clear_simulated_state(settings)
         self.inherit_barred(await run_in_daemon_thread(lambda: load_barred(settings)))
+        self.incidents = await run_in_daemon_thread(lambda: load_incidents(settings))
         if self._inherited_barred:
             self._links.events.record("gpus_still_barred", {"gpus": self._inherited_barred})
 
@@ -47,6 +52,11 @@ class Persistence:
     def on_controller_snapshot(self, snapshot: p.ControllerSnapshot) -> None:
         self._controller_snapshot = snapshot
         self.save_snapshot()
+        incidents = tuple(replace(one, repaired=True, excluded=False) for one in snapshot.incidents if one.gpu)
+        if incidents != self.incidents:
+            self._corrupt_gpus |= {one.gpu for one in (*incidents, *self.incidents)}
+            self.incidents = incidents
+            self._links.tasks.spawn(self.writer.store(StoreIncidents(incidents, self._corrupt_gpus)))
 
     def save_snapshot(self) -> None:
         if (controller := self._controller_snapshot) is not None:
@@ -63,5 +73,5 @@ class Persistence:
 def clear_simulated_state(settings: Settings) -> None:
     """Delete the history of simulated GPUs, which always start healthy, unless `--state-dir` was given."""
     if settings.device is Device.CPU and settings.state_dir is None:
-        for name in (STATE_FILE_NAME, BARRED_FILE_NAME):
+        for name in (STATE_FILE_NAME, BARRED_FILE_NAME, INCIDENTS_FILE_NAME):
             (settings.simulated_state_dir / name).unlink(missing_ok=True)

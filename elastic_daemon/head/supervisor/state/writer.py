@@ -2,18 +2,35 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 
 import structlog
 from tenacity import AsyncRetrying, retry_if_result, wait_exponential
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.node.runtime.state_files import barred_path, save_barred, save_target, target_path
+from elastic_daemon.node.runtime.state_files import (
+    barred_path,
+    incidents_path,
+    save_barred,
+    save_incidents,
+    save_target,
+    target_path,
+)
 from elastic_daemon.settings.schema import Settings
 
 log = structlog.get_logger(__name__)
 
-StoreAction = p.StoreTarget | p.StoreBarred
+
+@dataclass(frozen=True)
+class StoreIncidents:
+    """These replace the stored ones of the `gpus`."""
+
+    incidents: tuple[p.Incident, ...]
+    gpus: frozenset[str | None]
+
+
+StoreAction = p.StoreTarget | p.StoreBarred | StoreIncidents
 
 RETRY_BACKOFF_S = (0.5, 10.0)
 """The first and the longest delay before a failed write is retried."""
@@ -73,6 +90,9 @@ class StateWriter:
             case p.StoreBarred(barred):
                 name, write = "barred_gpus", partial(save_barred, settings, barred, self.barred_on_disk)
                 logger, get_path = log.bind(gpus=list(barred)), barred_path
+            case StoreIncidents(incidents, gpus):
+                name, write = "incidents", partial(save_incidents, settings, incidents, gpus)
+                logger, get_path = log, incidents_path
         logger = logger.bind(file=str(await asyncio.to_thread(get_path, settings)))  # may access the home directory
         try:
             await asyncio.to_thread(write)

@@ -1,5 +1,6 @@
 """The head's own node: GPU discovery, releases, heartbeat pages and barred GPUs."""
 
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -17,6 +18,7 @@ from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.sources import load_settings
 from elastic_daemon.wire.node_messages import RankExited
 from tests.support.messages import numbers_in
+from tests.unit.controller.driver import Shell
 from tests.unit.node.watchdog.fake_supervisor import FakeSupervisor, listing
 from watchdog.heartbeat.writer import HeartbeatWriter, page_path
 from watchdog.policy.state import STATE_FILE_NAME
@@ -126,6 +128,16 @@ async def test_cuda_visible_devices_is_read_at_startup(on_gpus, monkeypatch) -> 
     gpus = listing("GPU-a", "GPU-b", "GPU-c")
     supervisor = await on_gpus(gpus, lambda: monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1"))
     assert supervisor.links.head_node.gpus == ("GPU-c", "GPU-a")
+
+
+async def test_corruption_counts_against_a_gpu_after_a_restart_until_it_is_released(on_gpus):
+    incident = p.Incident(1, 2, "GPU-a", p.CorruptionCause.AUDIT, 1e9, repaired=True)
+    for incidents in ((incident,), ()):
+        supervisor = await on_gpus(listing("GPU-a"))
+        supervisor._persistence.save_snapshot = lambda: None
+        supervisor._persistence.on_controller_snapshot(replace(Shell().snapshot, incidents=incidents))
+        await supervisor.links.tasks.drain(10)
+        assert (await on_gpus(listing("GPU-a")))._persistence.incidents == incidents
 
 
 async def test_barred_gpu_is_loaded_and_can_be_released(tmp_path: Path, on_gpus) -> None:

@@ -324,7 +324,7 @@ def test_xid_restarts_only_ranks_that_were_already_running(tmp_path: Path, later
     tracker.rank_progress[rank.incarnation] = RankProgress(rank.rank, rank.incarnation, "a", silent_s=3.0)
     updates = summarize(tracker.evaluate(23.0 if later else 13.0, WALL))
     assert ((0, rank.incarnation), Verdict.RESTART_RANK, True) in updates or later
-    assert not (later and updates)
+    assert not (later and any(act for *_, act in updates))
 
 
 def test_repeated_hangs_drain_the_gpu(tmp_path: Path) -> None:
@@ -381,7 +381,7 @@ def test_straggler_is_only_suspect(tmp_path: Path) -> None:
     tracker = make_tracker(tmp_path)
     tracker.set_rank_condition(tracker.bindings.ranks[3], "straggler", True, 1.0, slowdown=3.1)
     assert summarize(tracker.evaluate(1.0, WALL)) == [((3, 13), Verdict.SUSPECT, False)]
-    assert tracker.evaluate(1000.0, WALL + 999) == []
+    assert summarize(tracker.evaluate(1000.0, WALL + 999)) == [((3, 13), Verdict.SUSPECT, False)]
 
 
 def test_application_xid_restarts_a_stalled_rank(tmp_path: Path) -> None:

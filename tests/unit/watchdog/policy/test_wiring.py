@@ -7,8 +7,9 @@ import pytest
 
 from watchdog.bindings import Bindings
 from watchdog.policy import state
+from watchdog.policy.evidence import TRAINING_S
 from watchdog.policy.signals import load_signal_table
-from watchdog.policy.tracker import LINK_TRAINING_GRACE_S, HealthTracker, Mode
+from watchdog.policy.tracker import HealthTracker, Mode
 from watchdog.policy.verdict import VerdictPolicy
 
 TABLE = load_signal_table()
@@ -63,7 +64,7 @@ def test_topology_fault_persists_across_restart(tmp_path, lost):
 def test_gpu_in_service_gets_link_training_grace(tmp_path, lost):
     WatchdogRun(tmp_path).run(5, HEALTHY, HEALTHY, HEALTHY)
     second = WatchdogRun(tmp_path, 100)
-    assert not second.run(LINK_TRAINING_GRACE_S - 1, HEALTHY, lost, lost)
+    assert not second.run(TRAINING_S - 1, HEALTHY, lost, lost)
     assert second.run(10, HEALTHY, HEALTHY, lost) == {2}
 
 
@@ -137,7 +138,7 @@ def test_gpu_removed_for_another_reason_gets_link_training_grace(tmp_path, lost)
     first.run(5, HEALTHY, HEALTHY)
     first.tracker.record_event("GPU-1", "xid", 79, first.now)
     assert first.run(3) == {1}
-    assert not WatchdogRun(tmp_path, 1000).run(LINK_TRAINING_GRACE_S - 1, HEALTHY, lost)
+    assert not WatchdogRun(tmp_path, 1000).run(TRAINING_S - 1, HEALTHY, lost)
 
 
 def test_failed_registration_needs_no_history(tmp_path):

@@ -1,0 +1,98 @@
+"""Which GPUs are repaired, and when they return."""
+
+import time
+
+import pytest
+
+from tests.unit.watchdog.policy.trackers import OK_READING, bindings, make_tracker
+from watchdog.policy.repair import RepairPlanner
+
+START = time.time()
+
+
+class Node:
+    """GPU-a has no rank."""
+
+    def __init__(self, directory, now=0.0):
+        self.tracker, self.now = make_tracker(directory), now
+        self.tracker.set_bindings(bindings("b", "c", "d"))
+        self.tracker.gpu_record("GPU-a").observer.observe(OK_READING, now)
+        self.planner = RepairPlanner(self.tracker)
+
+    def wait(self, seconds=1.0):
+        self.now += seconds
+        self.planner.tick(self.now)
+        self.tracker.evaluate(self.now, START + self.now)
+        return self.tracker.gpus["GPU-a"].assessment
+
+    def read(self, **fields):
+        self.tracker.gpus["GPU-a"].observer.observe(OK_READING | fields, self.now)
+        self.planner.on_reading("GPU-a", OK_READING | fields, self.now)
+        return self.wait()
+
+    def fail(self):
+        self.tracker.record_event("GPU-a", "xid", 95, self.now)
+        self.wait()
+
+    def ask(self):
+        due = self.planner.find_due({"GPU-a"}, START + self.now)
+        for gpu, action in due:
+            self.planner.on_requested(gpu, action, START + self.now)
+        return [action for _, action in due]
+
+
+def test_a_gpu_returns_on_evidence_until_it_has_failed_too_often(tmp_path):
+    node = Node(tmp_path)
+    for _ in range(2):
+        node.fail()
+        assert node.ask() == ["reset"]
+        node.wait(200)
+        assert node.read().verdict == "exclude", "neither a timer nor a reading ends a pending reset"
+        node.planner.on_answer("GPU-a", None, node.now)
+        assert node.wait().verdict == "exclude"
+        assert node.read().verdict == "ok"
+        node.wait(13 * 3600)
+    node.fail()
+    assert not node.ask() and node.wait(3600).signal == "quarantine"
+
+
+@pytest.mark.parametrize(("error", "reading"), [("in use", {}), (None, {"recovery": 1}), (None, {"status": "error"})])
+def test_a_failed_reset_is_not_repeated_and_lasts_until_a_release(tmp_path, error, reading):
+    node = Node(tmp_path)
+    node.fail()
+    node.ask()
+    node.planner.on_answer("GPU-a", error, node.now)
+    node.read(**reading)
+    assert node.wait(600).signal == "repair_failed" and not node.ask()
+    node.tracker.state.save()
+    node = Node(tmp_path, node.now)
+    assert node.wait(600).signal == "repair_failed" and not node.ask()
+    node.tracker.set_bindings(bindings("b", "c", "d", released={"GPU-a": START + node.now}))
+    assert node.wait().verdict == "ok"
+
+
+def test_a_reset_that_a_restart_has_interrupted_is_asked_again(tmp_path):
+    node = Node(tmp_path)
+    node.fail()
+    node.ask()
+    node.tracker.state.save()
+    node = Node(tmp_path, 600)
+    assert node.wait().verdict == "exclude" and node.ask() == ["reset"]
+
+
+@pytest.mark.parametrize(
+    ("reading", "actions"),
+    [
+        ({"status": "lost"}, ["reboot"]),
+        ({"recovery": 2}, ["reboot"]),
+        ({"recovery": 4}, ["reset"]),
+        ({"reasons": 0x48}, []),
+    ],
+)
+def test_the_action_follows_the_fault_and_is_asked_once(tmp_path, reading, actions):
+    node = Node(tmp_path)
+    node.read(**reading)
+    assert node.wait(100).verdict.removes_gpu and node.ask() == actions
+    node.planner.on_answer("GPU-a", "refused", node.now)
+    node.wait(2 * 86400)
+    assert not node.ask()
