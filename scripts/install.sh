@@ -135,6 +135,7 @@ install_all() {
   put 0755 systemd/make-gpu-nodes.sh "$GPU_NODES"
   put 0755 systemd/repair-gpu.sh "$GPU_REPAIR"
   for unit in "${UNITS[@]}"; do put_rendered 0644 "systemd/$unit" "$UNITDIR/$unit"; done
+  put 0644 systemd/elastic-daemon.preset "$PREFIX/lib/systemd/system-preset/80-elastic-daemon.preset"
   put 0644 systemd/sysusers.conf "$SYSUSERSDIR/elastic-daemon.conf"
   put_rendered 0644 systemd/tmpfiles.conf "$TMPFILESDIR/elastic-daemon.conf"
   put_once 0644 <(settings) "$CONFDIR/elastic-daemon.toml"
