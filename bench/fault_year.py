@@ -38,7 +38,7 @@ from watchdog.policy.repair import RepairPlanner
 from watchdog.policy.signals import load_signal_table
 from watchdog.policy.state import StateStore
 from watchdog.policy.tracker import HealthTracker, Mode
-from watchdog.policy.verdict import RepairAction, Verdict, VerdictPolicy
+from watchdog.policy.verdict import RepairAction, VerdictPolicy
 
 FLEET, GPUS, EXPERTS, REQUESTS_PER_RANK = 400, 8, 256, 32
 DAY_S, HOUR_S, START_S, RESET_S, PAUSE_S = 86400.0, 3600.0, 300.0, 30.0, 1.0
@@ -114,7 +114,7 @@ class ElasticGroup:
         self._repairs = {node: RepairPlanner(tracker) for node, tracker in self._trackers.items()}
         self._active: dict[Fault, str] = {}  # with the GPU or node
         self._queue: list[tuple[float, int, Callable[[], object]]] = []
-        self._sequence, self._maps, self._suspects = itertools.count(), dict[int, p.ExpertMap](), set[str]()
+        self._sequence, self._maps = itertools.count(), dict[int, p.ExpertMap]()
         ranks = size * GPUS
         self._policy = Policy(ranks, EXPERTS, slots_per_rank(EXPERTS, ranks, GPUS), 2 * START_S, restore=True)
         self._controller = Controller(self._policy, 0.0, GpuPool(itertools.chain(*self._gpus.values()), 1, 2.0))
@@ -136,7 +136,8 @@ class ElasticGroup:
             at, _, call = (deadline or 0.0, 0, partial(self._send, p.Tick())) if is_tick else heapq.heappop(self._queue)
             if at > self.now > START_S:
                 ranks = controller.core.ranks.ids_in(RankState.ACTIVE, RankState.SUSPECT)
-                working = sum(self._suspects.isdisjoint(controller.capacity.gpus.assigned(rank)) for rank in ranks)
+                gpus = controller.capacity.gpus
+                working = sum(gpus.suspects.keys().isdisjoint(gpus.assigned(rank)) for rank in ranks)
                 serves = controller.status in (Status.OK, Status.DEGRADED)
                 self.outcome.lost_s += (at - self.now) * (1 - serves * working / self._policy.target)
             self.now = max(self.now, at)
@@ -172,7 +173,7 @@ class ElasticGroup:
         for one in tracker.evaluate(self.now, self.now):
             ranks, kind = self._find_ranks([str(one.target)]), p.VerdictKind(one.verdict)
             self._send(p.TelemetryVerdict(str(one.target), ranks, kind, one.act, one.reason, self.now))
-        for gpu, action in repairs.find_due(gpus, self.now):
+        for gpu, action in repairs.find_due(self.now):
             if (last := tracker.state.get_record(gpu).history.repair) is None or self.now > last.at + RESET_S:
                 repairs.on_requested(gpu, action, self.now)
                 if action is RepairAction.RESET:
@@ -181,8 +182,7 @@ class ElasticGroup:
         listed = [
             one for name in up for one in assess_fitness(self._trackers[name], self._gpus[name], self._gpus[name])
         ]
-        self._suspects = {one.uuid for one in listed if one.verdict is Verdict.SUSPECT}
-        self._send(p.GpusSeen(tuple(p.GpuSeen(g.uuid, g.fit, is_suspect=g.uuid in self._suspects) for g in listed)))
+        self._send(p.GpusSeen(tuple(p.GpuSeen(g.uuid, g.fit, verdict=p.VerdictKind(g.verdict)) for g in listed)))
 
     def _reset(self, gpu: str) -> None:
         self._active = {f: hit for f, hit in self._active.items() if hit != gpu or f.end - f.start > HOUR_S}

@@ -22,6 +22,7 @@ PYTHON="${PYTHON:-$(command -v "python$(<.python-version)" || echo python3)}"
 
 BINDIR="$PREFIX/bin"
 UNITDIR="$PREFIX/lib/systemd/system"
+PRESET="$PREFIX/lib/systemd/system-preset/80-elastic-daemon.preset"
 SYSUSERSDIR="$PREFIX/lib/sysusers.d"
 TMPFILESDIR="$PREFIX/lib/tmpfiles.d"
 DOCDIR="$PREFIX/share/doc/elastic-daemon"
@@ -135,7 +136,7 @@ install_all() {
   put 0755 systemd/make-gpu-nodes.sh "$GPU_NODES"
   put 0755 systemd/repair-gpu.sh "$GPU_REPAIR"
   for unit in "${UNITS[@]}"; do put_rendered 0644 "systemd/$unit" "$UNITDIR/$unit"; done
-  put 0644 systemd/elastic-daemon.preset "$PREFIX/lib/systemd/system-preset/80-elastic-daemon.preset"
+  put 0644 systemd/elastic-daemon.preset "$PRESET"
   put 0644 systemd/sysusers.conf "$SYSUSERSDIR/elastic-daemon.conf"
   put_rendered 0644 systemd/tmpfiles.conf "$TMPFILESDIR/elastic-daemon.conf"
   put_once 0644 <(settings) "$CONFDIR/elastic-daemon.toml"
@@ -167,7 +168,8 @@ EOT
 uninstall_all() {
   local target directory
   rm -f "$DESTDIR$BINDIR/elastic-daemon" "$DESTDIR$BINDIR/elastic-watchdog" "$DESTDIR$GPU_NODES" "$DESTDIR$GPU_REPAIR" \
-    "${UNITS[@]/#/$DESTDIR$UNITDIR/}" "$DESTDIR$SYSUSERSDIR/elastic-daemon.conf" "$DESTDIR$TMPFILESDIR/elastic-daemon.conf"
+    "${UNITS[@]/#/$DESTDIR$UNITDIR/}" "$DESTDIR$SYSUSERSDIR/elastic-daemon.conf" "$DESTDIR$TMPFILESDIR/elastic-daemon.conf" \
+    "$DESTDIR$PRESET"
   remove_documents
   for target in "${COMPLETIONS[@]}"; do
     rm -f "$DESTDIR$PREFIX/${target//@/elastic-daemon}" "$DESTDIR$PREFIX/${target//@/elastic-watchdog}"

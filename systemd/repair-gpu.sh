@@ -22,12 +22,15 @@ case "$action" in
     ;;
   reset)
     # In persistence mode, nvidia-persistenced holds the GPU open, and the driver would refuse.
-    if [ "$(nvidia-smi -i "$gpu" --query-gpu=persistence_mode --format=csv,noheader)" = Enabled ]; then
+    mode=$(nvidia-smi -i "$gpu" --query-gpu=persistence_mode --format=csv,noheader)
+    if [ "$mode" = Enabled ]; then
       trap 'nvidia-smi -i "$gpu" -pm 1 >&2' EXIT
       trap 'exit 1' TERM
       nvidia-smi -i "$gpu" -pm 0 >&2
     fi
     output=$(nvidia-smi -i "$gpu" --gpu-reset 2>&1) || fail "$output"
+    trap - EXIT
+    [ "$mode" != Enabled ] || nvidia-smi -i "$gpu" -pm 1 >&2 || fail "persistence mode could not be turned on again"
     ;;
   *) fail "expected reset or reboot" ;;
 esac

@@ -300,25 +300,37 @@ class WatchdogService:
         path, repairs = self._settings.repair_socket, self._repairs
         while path is not None:
             await asyncio.sleep(REPAIR_INTERVAL_S)
-            repairs.tick(time.monotonic())
-            due = repairs.find_due(self._nvml.closed, time.time())
-            if due and not (path.exists() and await self._repair_first(path, due)):
+            due = self._queue_repairs(path)
+            ready = [(gpu, action) for gpu, action in due if action is RepairAction.REBOOT or gpu in self._nvml.closed]
+            if due and not (path.exists() and (not ready or await self._repair(path, *ready[0]))):
                 for gpu, _ in due:
                     repairs.on_no_hook(gpu)
                 await asyncio.sleep(NO_HOOK_RETRY_S)
 
-    async def _repair_first(self, path: Path, due: list[tuple[str, RepairAction]]) -> bool:
+    def _queue_repairs(self, path: Path) -> list[tuple[str, RepairAction]]:
+        """Return the due repairs. A GPU that waits for its reset does not return by probation."""
+        self._repairs.tick(time.monotonic())
+        due = self._repairs.find_due(time.time())
+        for gpu, action in due if due and path.exists() else ():
+            if action is RepairAction.RESET:
+                self._repairs.on_requested(gpu, action, time.time())
+        return due
+
+    async def _repair(self, path: Path, gpu: str, action: RepairAction) -> bool:
         """Return False if nothing listens."""
-        (gpu, action), *waiting = due
-        for request in (due[0], *(one for one in waiting if one[1] is RepairAction.RESET)):
-            self._repairs.on_requested(*request, time.time())  # so that none returns by probation while it waits
+        self._repairs.on_requested(gpu, action, time.time())
         self._nvml.set_in_repair(gpu)
+        await self._save()  # a reboot may follow
+        log.info("repair_requested", gpu=gpu, action=action.value)
+        request = asyncio.create_task(request_repair(path, action, gpu))
         try:
-            await self._save()  # a reboot may follow
-            error = await request_repair(path, action, gpu)
+            while not (await asyncio.wait([request], timeout=REPAIR_INTERVAL_S))[0]:
+                self._queue_repairs(path)
+            error = request.result()
         except (FileNotFoundError, ConnectionRefusedError):
             return False
         finally:
+            request.cancel()
             self._nvml.set_in_repair(None)
         (log.warning if error else log.info)("repair_ended", gpu=gpu, action=action.value, error=error)
         self._repairs.on_answer(gpu, error, time.monotonic())

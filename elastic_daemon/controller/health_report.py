@@ -106,6 +106,7 @@ class HealthView:
             "ranks": [self._rank_json(rank) for rank in snapshot.ranks],
             "capacity": {node or "localhost": ranks for node, ranks in snapshot.capacity.items()},
             "gpus_out": dict(snapshot.gpus_out),
+            "gpus_suspect": dict(snapshot.gpus_suspect),
             "autoscale": asdict(snapshot.autoscale) if snapshot.autoscale else None,
             "watchdog": asdict(self.watchdog),
             **{key: self._report_json(key) for key in ("last_recovery", "last_shrink", "last_grow")},

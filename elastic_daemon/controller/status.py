@@ -113,7 +113,8 @@ class StatusReporter:
             frontend_ready=self._frontend.is_ready,
             capacity=gpus.capacity_by_node(),
             cache_generation=core.cache_generation,
-            gpus_out=gpus.describe_lost(),
+            gpus_out=gpus.describe_lost(core.ranks.ids_in(*SERVING_STATES)),
+            gpus_suspect=gpus.suspects,
         )
 
     @property

@@ -55,6 +55,9 @@ class LocationMetrics:
             node, self_test = view.hosts.get((rank.rank, rank.incarnation), ""), "failed" * bool(rank.integrity_error)
             for gpu in rank.gpus or ("",):
                 self._ranks.labels(*_locate(rank.rank, gpu, node), rank.state.value, self_test).set(1)
+        if (snapshot := view.snapshot) is not None:
+            for gpu in snapshot.gpus_suspect.keys() - {gpu for rank in snapshot.ranks for gpu in rank.gpus}:
+                self._ranks.labels(*_locate("none", gpu), "suspect", "").set(1)
         self._checkpoint.clear()
         for node, error in view.checkpoint_errors.items():
             self._checkpoint.labels(node or socket.gethostname()).set(error is None)

@@ -112,9 +112,12 @@ class EvidenceLog:
         self._by_signal = {name: item for name, item in self._by_signal.items() if item.age(now) < EVIDENCE_TTL_S}
         return tuple(sorted(self._by_signal.values(), key=lambda item: -item.last_seen(now)))
 
-    def clear(self, signals: Collection[str] | None = None) -> None:
-        """Forget these signals, or by default all."""
-        for signal in list(self._by_signal) if signals is None else signals:
+    def forget_past(self) -> None:
+        """Active conditions stay, because only a change would report them again."""
+        self._by_signal = {name: replace(item, earlier=()) for name, item in self._by_signal.items() if item.active}
+
+    def clear(self, signals: Collection[str]) -> None:
+        for signal in signals:
             self._by_signal.pop(signal, None)
 
 

@@ -3,8 +3,9 @@
 Each failure gets one request, so nothing loops: a GPU whose reset has failed stays out until a release or a reboot.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from itertools import filterfalse
 from typing import Any, Final
 
 from watchdog.policy.tracker import HealthTracker
@@ -36,17 +37,18 @@ class RepairPlanner:
     _tracker: HealthTracker
     _checking_since: dict[str, float] = field(default_factory=dict)
 
-    def find_due(self, closed: Collection[str], wall_time: float) -> list[tuple[str, RepairAction]]:
-        """Return the repairs that may start, oldest first. `closed` are the GPUs that the watchdog has let go."""
+    def find_due(self, wall_time: float) -> list[tuple[str, RepairAction]]:
+        """Return the repairs that have not been answered, oldest first."""
         tracker, due = self._tracker, []
-        for uuid in sorted(tracker.removed_gpus(), key=lambda uuid: (tracker.gpus[uuid].since, uuid)):
+        removed = filterfalse(tracker.is_replaced, tracker.removed_gpus())
+        for uuid in sorted(removed, key=lambda uuid: (tracker.gpus[uuid].since, uuid)):
             history = tracker.state.get_record(uuid).history
             last, action = history.repair, choose_action(tracker.gpus[uuid].assessment)
-            if last is not None and last.state is RepairState.PENDING:
-                due += [(uuid, last.action)] * (uuid not in self._checking_since and uuid in closed)
+            if history.is_in_repair:
+                due += [(uuid, RepairAction.RESET)] * (uuid not in self._checking_since)
             elif action is RepairAction.REBOOT:
                 due += [(uuid, action)] * self._may_reboot(uuid, wall_time)
-            elif action is not None and uuid in closed and history.quarantined is None:
+            elif action is not None and history.quarantined is None:
                 due += [(uuid, action)] * (last is None or last.at < max(history.failures, default=0.0))
         return due
 
@@ -62,7 +64,8 @@ class RepairPlanner:
     def on_requested(self, uuid: str, action: RepairAction, wall_time: float) -> None:
         """A reboot counts as done at once, because it may end this process."""
         state = RepairState.PENDING if action is RepairAction.RESET else RepairState.DONE
-        self._tracker.state.set_repair(uuid, Repair(action, state, wall_time))
+        if not self._tracker.state.get_record(uuid).history.is_in_repair:
+            self._tracker.state.set_repair(uuid, Repair(action, state, wall_time))
 
     def on_no_hook(self, uuid: str) -> None:
         if self._tracker.state.get_record(uuid).history.repair is not None:
@@ -84,14 +87,13 @@ class RepairPlanner:
         is_back = reading["status"] == "ok" and not gpu.observer.topology_faults(gpu.observer.expected_topology)
         if is_back and self._finish(uuid, None):
             self._tracker.forget_evidence(uuid)
-            gpu.observer.observe(reading, now)
 
     def tick(self, now: float) -> None:
         for uuid in [uuid for uuid, since in self._checking_since.items() if now - since > CHECK_TIMEOUT_S]:
             self._finish(uuid, f"the GPU or its links were not back {CHECK_TIMEOUT_S:g} s later")
 
     def _finish(self, uuid: str, error: str | None) -> bool:
-        """Return False if the repair is no longer pending, as after a release."""
+        """Return False if the repair is not pending, as for a reboot."""
         self._checking_since.pop(uuid, None)
         last = self._tracker.state.get_record(uuid).history.repair
         if last is None or last.state is not RepairState.PENDING:

@@ -221,7 +221,7 @@ class StateStore:
             tuple(time for time in old.failures if time > wall_time),
             tuple(time for time in old.restarts if time > wall_time),
             events={signal: times for signal, times in old.events.items() if max(times) > wall_time},
-            repair=old.repair if old.repair and old.repair.at > wall_time else None,
+            repair=old.repair if old.repair and (old.repair.at > wall_time or old.is_in_repair) else None,
         )
         if new == old or (old.quarantined is not None and old.quarantined > wall_time):
             return False

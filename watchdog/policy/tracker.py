@@ -142,6 +142,7 @@ class GpuHealthRecord(HealthRecord):
     drain_deferred_at: float | None = None  # start of the wait for a peer that reports the same link error
     hung_incarnation: int | None = None  # the last rank whose hang was counted against this GPU
     saved_events: Mapping[str, tuple[float, ...]] | None = None  # in monotonic time; None until they are restored
+    held_s: float = 0.0  # how long the breaker has held its exclusion, which is no part of the probation
     previously_removed: bool = False  # an earlier watchdog removed it, and it is not yet known to be healthy
 
 
@@ -230,7 +231,7 @@ class HealthTracker:
 
     def forget_evidence(self, uuid: str) -> None:
         """The GPU has been repaired."""
-        self.gpus[uuid].log.clear()
+        self.gpus[uuid].log.forget_past()
         self.gpus[uuid].previously_removed = False
 
     def _propagate_releases(self, observers: Mapping[str, GpuObserver], now: float) -> None:
@@ -280,7 +281,7 @@ class HealthTracker:
             ends_quarantine = is_new and self.state.get_record(uuid).history.quarantined
             cleared = self.state.release(uuid, math.inf if ends_quarantine else released_at)
             if cleared:
-                self.gpu_record(uuid).log.clear()
+                self.gpu_record(uuid).log.forget_past()
             if self.state.release_topology(uuid, released_at) or cleared:
                 self.gpu_record(uuid).observer.accept_topology(self._now)
                 self._released_topologies.setdefault(uuid, expected)
@@ -295,11 +296,15 @@ class HealthTracker:
     def evaluate(self, now: float, wall_time: float) -> list[VerdictUpdate]:
         """Assess all GPUs and ranks, and return the new verdict updates, most severe first."""
         updates = []
-        self._now = now
+        elapsed_s, self._now = now - self._now, now
         assessments: dict[str, Assessment] = {}
         # Go in the order of deferral, so that only the first end of a failing link is drained.
         for uuid, gpu in sorted(self.gpus.items(), key=lambda pair: pair[1].drain_deferred_at or 0.0):
             self._keep_events(uuid, gpu, wall_time - now)
+            if gpu.assessment.verdict is not Verdict.EXCLUDE:
+                gpu.held_s = 0.0
+            elif self._is_fatal_event_held(gpu):
+                gpu.held_s += elapsed_s
             assessments[uuid] = self._assess_gpu(uuid, gpu, now, wall_time)
             gpu.previously_removed = gpu.previously_removed and self._may_be_unhealthy(uuid, now, wall_time)
             if assessments[uuid].verdict.removes_gpu and not gpu.assessment.verdict.removes_gpu:
@@ -322,6 +327,21 @@ class HealthTracker:
                     assessment = gpu_assessment
             updates.append(self._issue_update(key, self.ranks[key], assessment, wall_time))
         return sorted(filter(None, updates), key=lambda update: -update.verdict.severity)
+
+    def _is_fatal_event_held(self, gpu: GpuHealthRecord) -> bool:
+        """A condition shows when it is over, but an Xid is not repeated."""
+        is_event = any(item.signal == gpu.assessment.signal and item.until is None for item in gpu.assessment.evidence)
+        return is_event and self.mode is Mode.ACT and gpu.enforced_update is None
+
+    def is_replaced(self, uuid: str) -> bool:
+        """Return whether a missing GPU has been taken out of the machine, as opposed to having left the bus."""
+        slot, others = self.gpus[uuid].slot, (gpu for other, gpu in self.gpus.items() if other != uuid)
+        return self._is_missing(self.gpus[uuid]) and (
+            slot is None or any(gpu.slot == slot and not self._is_missing(gpu) for gpu in others)
+        )
+
+    def _is_missing(self, gpu: GpuHealthRecord) -> bool:
+        return any(item.signal == "gpu_missing" and item.active for item in gpu.log.entries(self._now))
 
     def _keep_events(self, uuid: str, gpu: GpuHealthRecord, clock_offset_s: float) -> None:
         """Carry the events that count over a day through restarts."""
@@ -383,7 +403,8 @@ class HealthTracker:
         suppressed = find_node_wide_conditions(evidence, peer_evidence, self._shared_until, self._table, now)
         suppressed |= link_errors
         excluded = gpu.enforced_update is not None and gpu.enforced_update.verdict is Verdict.EXCLUDE
-        assess = partial(assess_gpu, evidence, self._table, self.policy, history, ranks, now, wall_time)
+        policy = replace(self.policy, probation_s=self.policy.probation_s + gpu.held_s)
+        assess = partial(assess_gpu, evidence, self._table, policy, history, ranks, now, wall_time)
         assessment = assess(suppressed, node_signals, excluded)
         error = find_link_error(assessment)
         if error is None:

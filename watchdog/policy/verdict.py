@@ -117,6 +117,10 @@ class GpuHistory:
     events: Mapping[str, tuple[float, ...]] = field(default_factory=dict)  # of the signals that have a `day_count`
     repair: Repair | None = None  # the last one
 
+    @property
+    def is_in_repair(self) -> bool:
+        return self.repair is not None and self.repair.state is RepairState.PENDING
+
 
 @dataclass(frozen=True)
 class RankProgress:
@@ -426,7 +430,8 @@ def _describe_evidence(rule: SignalRule, item: Evidence, now: float) -> str:
     detail = ", ".join(f"{name} {value}" for name, value in item.detail.items() if value is not None)
     occurrences = len(item.times) + sum(end > now - EPISODES_SHOWN_S for _, end in item.earlier)
     count = f"{occurrences} times" if occurrences > 1 else ""
-    duration = f"for {item.duration(now):.1f} s" if item.until is not None and item.duration(now) >= 1 else ""
+    seconds = item.total_duration(now, rule.hold_s)
+    duration = f"for {seconds:.1f} s" if item.until is not None and seconds >= 1 else ""
     extra = "; ".join(filter(None, (detail, count, duration)))
     return f"{rule.name} ({extra})" if extra else rule.name
 

@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from watchdog.repair_client import DONE, SIMULATED_SOCKET_NAME
@@ -13,7 +14,7 @@ def serve_repairs(simulator: Simulator, runtime_dir: Path, seconds: float, out: 
     with socket.create_server(str(path), family=socket.AF_UNIX) as listener:
         out(f"waiting for requests at {path}")
         while True:
-            with listener.accept()[0] as connection, connection.makefile("rw") as stream:
+            with suppress(ConnectionError), listener.accept()[0] as connection, connection.makefile("rw") as stream:
                 action, _, gpu = stream.readline().strip().partition(" ")
                 try:
                     if action != "reset":

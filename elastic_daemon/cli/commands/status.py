@@ -77,7 +77,8 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
         parts.append(_rank_table(ranks, now))
         if checks := [row["integrity"] for row in ranks if row.get("integrity")]:
             parts.append(_render_checks(checks, now))
-    parts += (Text(f"{gpu} is out: {reason}", style="yellow") for gpu, reason in body.get("gpus_out", {}).items())
+    for state in ("out", "suspect"):
+        parts += (Text(f"{gpu} is {state}: {why}", "yellow") for gpu, why in body.get(f"gpus_{state}", {}).items())
     if report := body.get("last_recovery"):
         parts.append(Text(f"last recovery: {format_recovery(report)}"))
     return Group(*parts)

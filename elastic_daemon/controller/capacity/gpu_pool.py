@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from elastic_daemon.controller.policy import exponential_backoff
-from elastic_daemon.controller.protocol import GpuSeen
+from elastic_daemon.controller.protocol import GpuSeen, VerdictKind
 
 REASON_NOT_LISTED = "the driver does not list it"
 
@@ -90,7 +90,8 @@ class GpuPool:
         self._avoided: dict[int, tuple[str, ...]] = {}  # by rank: the GPUs on which it kept failing, oldest first
         self._insufficient_sets: set[tuple[str, ...]] = set()  # reduced GPU sets on which a start failed
         self._barred_retries: dict[str, tuple[int, float]] = {}  # by GPU: retries so far, and the time of the next
-        self._suspects: set[str] = set()  # the last choice of any rank
+        self.suspects: dict[str, str] = {}  # with the reasons; the last choice of any rank
+        self._replaced: set[str] = set()  # the watchdog lists a missing GPU until another has taken its place
         self._inherited: set[str] = set()  # in use at a supervisor failover, and not reported since
         self._unlocated: set[int] = set()  # ranks that started without an assignment, and have not reported a GPU
         self._pending_report: tuple[tuple[GpuSeen, ...], float] | None = None  # the last list and its time, if unknown
@@ -156,8 +157,9 @@ class GpuPool:
             return self._adopt_pending_report()
         listed = {gpu.uuid: gpu for gpu in gpus}
         self.worker_nodes = set(map(gpu_node, listed)) - {""}
-        self._suspects = {uuid for uuid, gpu in listed.items() if gpu.is_suspect}
-        for uuid in self._gpus.keys() - listed.keys():
+        self.suspects = {uuid: gpu.reason for uuid, gpu in listed.items() if gpu.verdict is VerdictKind.SUSPECT}
+        self._replaced = self._gpus.keys() - listed.keys()
+        for uuid in self._replaced:
             node = gpu_node(uuid)
             if node and (node not in self.worker_nodes or self._gpus[uuid] == _NOT_REPORTED):
                 del self._gpus[uuid]  # the next agent with this name may have other GPUs
@@ -322,9 +324,10 @@ class GpuPool:
             free_by_node[gpu_node(uuid)] += max(0, self._ranks_per_gpu - used[uuid]) if uuid in uuids else 0
         return {node: free // self._shards for node, free in free_by_node.items()}
 
-    def describe_lost(self) -> dict[str, str]:
+    def describe_lost(self, serving: Iterable[int]) -> dict[str, str]:
         """Return why each barred, unfit or missing GPU is out of service, and what brings it back."""
-        return {uuid: self.unusable_reason(uuid) for uuid in self._gpus if self._is_lost(uuid)}
+        others = self._replaced.union(*map(self.assigned, serving))
+        return {uuid: self.unusable_reason(uuid) for uuid in self._gpus if self._is_lost(uuid) and uuid not in others}
 
     def lost_worker_gpus(self) -> list[str]:
         """Return the barred, unfit and missing GPUs of the worker nodes that are staying."""
@@ -370,7 +373,7 @@ class GpuPool:
         avoided = set(chain(*self._avoided.values())).difference(previous)
         turns = {uuid: turn for turn, uuid in enumerate(self._avoided.get(rank, ()), start=1)}
         known = (*previous, *home, *self._gpus)
-        preferred = sorted(known, key=lambda uuid: (turns.get(uuid, 0), uuid in self._suspects, uuid in avoided))
+        preferred = sorted(known, key=lambda uuid: (turns.get(uuid, 0), uuid in self.suspects, uuid in avoided))
         used = self._process_counts({rank})
         free = {uuid: n for uuid in preferred if uuid in candidates and (n := self._ranks_per_gpu - used[uuid]) > 0}
         for node in dict.fromkeys(map(gpu_node, free)):

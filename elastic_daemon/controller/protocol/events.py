@@ -435,7 +435,7 @@ class GpuSeen:
     reason: str = ""
     pci_address: str | None = field(default=None, compare=False)
     serial: str | None = field(default=None, compare=False)
-    is_suspect: bool = False
+    verdict: VerdictKind = VerdictKind.OK
 
 
 @dataclass(frozen=True)

@@ -128,3 +128,4 @@ class HealthSnapshot:
     autoscale: AutoscaleReport | None = None  # None if autoscaling is off
     cache_generation: int = 0
     gpus_out: Mapping[str, str] = field(default_factory=dict)  # with the reasons
+    gpus_suspect: Mapping[str, str] = field(default_factory=dict)

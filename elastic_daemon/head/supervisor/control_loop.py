@@ -15,9 +15,13 @@ from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.deadlines import StallDetector
 from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.controller.nodes.timeouts import CHECK_INTERVAL_S, RECONNECT_TIMEOUT_S
+from elastic_daemon.controller.state import Phase
 from elastic_daemon.head.master.process import EXIT_INTERNAL_ERROR
 
 log = structlog.get_logger(__name__)
+
+PAUSED_PHASES = (Phase.FENCING, Phase.REGROUPING, Phase.RESUMING)
+MAX_DEFERRAL_S, DEFERRAL_POLL_S = 2.0, 0.1
 
 
 class Executor(Protocol):
@@ -50,6 +54,11 @@ class PendingEvents:
     @property
     def automation_enabled(self) -> bool:
         return next((e.enabled for e in reversed(self._events) if isinstance(e, p.AutomationSwitched)), True)
+
+    @property
+    def removed_gpus(self) -> list[p.GpuSeen]:
+        gpus = (gpu for event in self._events if isinstance(event, p.GpusSeen) for gpu in event.gpus)
+        return [gpu for gpu in gpus if not gpu.fit and gpu.verdict in (p.VerdictKind.DRAIN, p.VerdictKind.EXCLUDE)]
 
     @property
     def frontend_is_ready(self) -> bool:
@@ -104,6 +113,14 @@ class ControlLoop:
 
     def health_snapshot(self) -> p.HealthSnapshot | None:
         return None if self.controller is None else self.controller.health_snapshot(time.monotonic())
+
+    async def wait_out_recovery(self) -> None:
+        """For work that can wait while clients do. A recovery that drags on delays it only by `MAX_DEFERRAL_S`."""
+        deadline = time.monotonic() + MAX_DEFERRAL_S
+        while self.controller is not None and self.controller.core.phase in PAUSED_PHASES:
+            if time.monotonic() > deadline:
+                return
+            await asyncio.sleep(DEFERRAL_POLL_S)
 
     def start(self, controller: Controller, executor: Executor, actions: tuple[p.Action, ...]) -> None:
         """Execute the controller's first `actions`, and then give it the pending events."""

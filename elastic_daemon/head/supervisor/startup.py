@@ -72,6 +72,8 @@ class Startup:
             self.links.ranks.set_rendezvous(prepared.store)
             controller = self._make_controller(prepared.config)
             controller.capacity.incidents.incidents = self.persistence.incidents
+            for gpu in self.links.loop.pending.removed_gpus:  # one may be in the middle of its reset
+                controller.capacity.gpus.mark_unhealthy(gpu.uuid, gpu.reason)
             return controller, controller.start(time.monotonic())
         links, controller = self.links, self._make_controller(prepared.config)
         frontend = FrontendState.DOWN

@@ -135,5 +135,4 @@ class WatchdogHandler:
             if gpu.uuid not in allowed and self.gpus.allowed.record_foreign(gpu):
                 self._events.record("gpu_not_ours", {"gpu": gpu.uuid, "slot": gpu.slot})
         own = (gpu for gpu in body.gpus if gpu.uuid in allowed)
-        suspect = p.VerdictKind.SUSPECT
-        return tuple(p.GpuSeen(g.uuid, g.fit, g.reason, g.slot, g.serial, g.verdict is suspect) for g in own)
+        return tuple(p.GpuSeen(g.uuid, g.fit, g.reason, g.slot, g.serial, g.verdict) for g in own)

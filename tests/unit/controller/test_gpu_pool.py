@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_daemon.controller.capacity.gpu_pool import BARRED_RETRY_S, MAX_BARRED_RETRY_S, REASON_NOT_LISTED, GpuPool
-from elastic_daemon.controller.protocol import GpuSeen
+from elastic_daemon.controller.protocol import GpuSeen, VerdictKind
 from tests.support.messages import numbers_in
 
 UUIDS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d")
@@ -35,7 +35,7 @@ def gpu_of(gpus: GpuPool, rank: int) -> str | None:
 
 def test_a_suspect_gpu_is_the_last_choice():
     gpus = pool("GPU-a", "GPU-b")
-    gpus.update([GpuSeen("GPU-a", True, is_suspect=True), GpuSeen("GPU-b", True)], 0.0)
+    gpus.update([GpuSeen("GPU-a", True, verdict=VerdictKind.SUSPECT), GpuSeen("GPU-b", True)], 0.0)
     assert [place(gpus, rank, 0.0) for rank in (0, 1)] == ["GPU-b", "GPU-a"]
 
 

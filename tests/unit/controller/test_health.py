@@ -118,6 +118,7 @@ def test_body() -> None:
         "ranks",
         "capacity",
         "gpus_out",
+        "gpus_suspect",
         "watchdog",
         "last_recovery",
         "last_shrink",

@@ -329,6 +329,7 @@ def test_uninstall_keeps_the_configuration(tmp_path: Path, installed: Path) -> N
         f"{below}/lib/systemd/system/{AGENT}",
         f"{below}/lib/systemd/system/{GPU_NODES}",
         f"{below}/lib/elastic-daemon/make-gpu-nodes",
+        f"{below}/lib/systemd/system-preset/80-elastic-daemon.preset",
         f"{below}/lib/sysusers.d/elastic-daemon.conf",
         f"{below}/lib/tmpfiles.d/elastic-daemon.conf",
     }

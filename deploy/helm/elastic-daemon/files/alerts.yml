@@ -75,7 +75,7 @@ groups:
           severity: warning
         annotations:
           summary: "Rank {{ $labels.rank }} of {{ $labels.instance }} has been suspect for 2 minutes"
-          description: "It still serves, and may be slowing all ranks down. /health has the reason."
+          description: "It still serves, and may be slowing all ranks down. Rank `none` is the spare {{ $labels.UUID }}. /health has the reason."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#rank-suspect"
 
       - alert: Degraded

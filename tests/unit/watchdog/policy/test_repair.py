@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.watchdog.policy.trackers import OK_READING, bindings, make_tracker
 from watchdog.policy.repair import RepairPlanner
+from watchdog.policy.tracker import GpuInfo
 
 START = time.time()
 
@@ -35,7 +36,7 @@ class Node:
         self.wait()
 
     def ask(self):
-        due = self.planner.find_due({"GPU-a"}, START + self.now)
+        due = self.planner.find_due(START + self.now)
         for gpu, action in due:
             self.planner.on_requested(gpu, action, START + self.now)
         return [action for _, action in due]
@@ -69,6 +70,40 @@ def test_a_failed_reset_is_not_repeated_and_lasts_until_a_release(tmp_path, erro
     assert node.wait(600).signal == "repair_failed" and not node.ask()
     node.tracker.set_bindings(bindings("b", "c", "d", released={"GPU-a": START + node.now}))
     assert node.wait().verdict == "ok"
+
+
+def test_a_release_ends_neither_a_running_reset_nor_a_lasting_fault(tmp_path):
+    node = Node(tmp_path)
+    node.read(recovery=1)
+    node.ask()
+    node.tracker.set_bindings(bindings("b", "c", "d", released={"GPU-a": START + node.now}))
+    assert node.tracker.state.get_record("GPU-a").history.is_in_repair
+    node.planner.on_answer("GPU-a", "in use", node.now)
+    node.wait()
+    node.tracker.set_bindings(bindings("b", "c", "d", released={"GPU-a": START + node.now}))
+    assert node.wait(600).verdict == "exclude" and node.ask() == ["reset"]
+
+
+@pytest.mark.parametrize(("slot", "successor", "actions"), [("1", "2", ["reboot"]), ("1", "1", []), (None, "1", [])])
+def test_only_a_gpu_that_has_left_its_slot_empty_needs_a_reboot(tmp_path, slot, successor, actions):
+    node = Node(tmp_path)
+    node.tracker.gpus["GPU-a"].slot = slot
+    node.tracker.update_gpu_list({"GPU-new": GpuInfo(0, "", (), successor)}, ["GPU-a"], node.now)
+    assert node.wait(100).verdict == "exclude" and node.ask() == actions
+
+
+def test_a_fatal_xid_that_the_breaker_holds_is_enforced_later(tmp_path):
+    node = Node(tmp_path)
+    node.tracker.set_bindings(bindings("GPU-a", "GPU-b", "GPU-c", "GPU-d"))
+    for gpu in ("GPU-b", "GPU-c"):
+        node.tracker.record_event(gpu, "xid", 95, node.now)
+    node.wait()
+    node.fail()
+    for _ in range(19):
+        assert node.wait(30).verdict == "exclude" and node.tracker.gpus["GPU-a"].enforced_update is None
+    node.wait(40)
+    node.tracker.set_bindings(bindings("d"))
+    assert node.wait(5).verdict == "exclude" and node.ask() == ["reset"]
 
 
 def test_a_reset_that_a_restart_has_interrupted_is_asked_again(tmp_path):
