@@ -305,7 +305,7 @@ class Frontend:
                     replayed=len(migration.replayed),
                     restarted=len(migration.restarted),
                     lost=self._num_lost,
-                    delivered=self._client.ledger.num_delivered_tokens,
+                    delivered=self._client.num_delivered_tokens,
                 )
             )
             self._num_lost = 0
@@ -325,7 +325,7 @@ class Frontend:
                 in_flight_by_rank=self._client.in_flight_by_rank(),
                 refused=admission.rejected,
                 refusal_reason=admission.rejection_reason,
-                token_gaps=tuple(round(gap, 4) for gap in self._client.observer.pop_token_gaps()),
+                token_gaps=self._client.observer.pop_token_gaps(),
                 accepting=not self._api.stopping,
                 moved_tokens=self._client.observer.pop_moved_tokens(),
                 protected_share=self._client.protected_share,
@@ -342,7 +342,7 @@ class Frontend:
             self._send_stats(with_load=True)
             client = self._client
             client.mark_progress()
-            self._send(p.GroupProgress(client.stalled_s, client.ledger.num_delivered_tokens, len(client.ledger)))
+            self._send(p.GroupProgress(client.stalled_s, client.num_delivered_tokens, len(client.ledger)))
             if overdue := client.find_overdue():
                 reason = f"no step has finished for {client.stalled_s:.0f} s (--hold-timeout)"
                 await self._fail_requests(overdue, "; ".join(filter(None, (reason, client.membership.reason))))

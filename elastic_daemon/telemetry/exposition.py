@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 import sys
 from array import array
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -249,6 +250,11 @@ def restore_values(metrics: Iterable[Any], saved: MetricValues) -> None:
                 cells = _cells(metric.labels(*labels) if labels else metric)
                 for cell, value in zip(cells, values, strict=True) if len(cells) == len(values) else ():
                     cell.set(value)
+
+
+def observe_repeated(histogram: Histogram, value: float, count: int) -> None:
+    histogram._sum.inc(value * count)
+    histogram._buckets[bisect_left(histogram._upper_bounds, value)].inc(count)
 
 
 def _cells(child: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""The supervisor's Prometheus metrics, and the measurements of event loop lag and token gaps that feed them."""
+"""The supervisor's Prometheus metrics, and the measurement of its event loop's lag."""
 
 import asyncio
 import json
@@ -247,27 +247,3 @@ class Metrics:
 def _counter_value(counter: Counter) -> int:
     (family,) = counter.collect()
     return int(family.samples[0].value)
-
-
-class TokenGapTracker:
-    """Measures the gap from a request's last token before a group change to its first token after it."""
-
-    def __init__(self) -> None:
-        self._gap_started_at: dict[str, float] = {}
-
-    @property
-    def has_open_gaps(self) -> bool:
-        return bool(self._gap_started_at)
-
-    def start_gaps(self, last_token_at: Mapping[str, float]) -> None:
-        """Open a gap for each request, at the time of its last token, unless one is already open."""
-        for request_id, since in last_token_at.items():
-            self._gap_started_at.setdefault(request_id, since)
-
-    def on_tokens(self, request_id: str, now: float) -> float | None:
-        """Close the request's open gap, if any, and return its length."""
-        since = self._gap_started_at.pop(request_id, None)
-        return now - since if since is not None else None
-
-    def remove(self, request_id: str) -> None:
-        self._gap_started_at.pop(request_id, None)

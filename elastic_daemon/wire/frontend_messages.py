@@ -37,8 +37,8 @@ class FrontendStats:
     """Sent twice a second and after a rank is lost.
 
     `in_flight` and `in_flight_by_rank` count current requests, and `refused` counts refusals since the front end
-    started. `refusal_reason` is why a new request would be refused, or null. `token_gaps` are the pauses, in seconds,
-    that clients saw across a recovery, join or drain since the last report. `accepting` is false at the end of a
+    started. `refusal_reason` is why a new request would be refused, or null. `token_gaps` are the (seconds, requests)
+    of the pauses across a recovery, join or drain since the last report. `accepting` is false at the end of a
     drain, when the supervisor must accept connections on the public port instead.
 
     `moved_tokens` has the tokens (restored from the KV pool, recomputed) of the requests that continued since the last
@@ -53,7 +53,7 @@ class FrontendStats:
     in_flight_by_rank: dict[int, int]
     refused: int
     refusal_reason: str | None
-    token_gaps: tuple[float, ...]
+    token_gaps: tuple[tuple[float, int], ...]
     accepting: bool = True
     moved_tokens: dict[int, tuple[int, int]] = field(default_factory=dict)
     protected_share: float | None = None

@@ -141,6 +141,9 @@ class Cluster(DaemonProcess):
     def logged(self, name: str) -> list[dict[str, Any]]:
         return log_records(self.log, name)
 
+    def readmitted(self) -> list[dict[str, Any]]:
+        return [request for line in self.logged("requests_readmitted") for request in line["requests"]]
+
     def wait_for(self, condition: Callable[[], Any], timeout_s: float = 60.0) -> Any:
         """Poll until `condition()` is true and return its value. Errors from a starting daemon count as false."""
         deadline = time.monotonic() + timeout_s

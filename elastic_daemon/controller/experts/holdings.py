@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 
 import numpy as np
 
@@ -18,6 +19,7 @@ LAYOUT_MISMATCH_HINT = (
 class ExpertTracker:
     def __init__(self, policy: Policy) -> None:
         self._num_experts, self._num_slots = policy.experts, policy.slots
+        self._valid_ids = frozenset(range(-1, policy.experts))
         self.layers: int | None = None  # the number of MoE layers, as reported by the first ready rank
         self.expert_maps: dict[int, ExpertMap] = {}  # as reported by parked ranks
         self.damaged: dict[int, set[tuple[int, int]]] = {}  # by rank: (layer, slot), until the repair is complete
@@ -33,9 +35,9 @@ class ExpertTracker:
     def check_expert_map(self, expert_map: ExpertMap) -> str | None:
         """Return an error message if a reported expert map is invalid."""
         layers, slots, experts = self.layers, self._num_slots, self._num_experts
-        if len(expert_map) != layers or any(len(layer) != slots for layer in expert_map):
+        if len(expert_map) != layers or set(map(len, expert_map)) - {slots}:
             return f"reports experts for {len(expert_map)} layers, expected {layers} layers of {slots} slots"
-        if any(not -1 <= expert < experts for layer in expert_map for expert in layer):
+        if not self._valid_ids.issuperset(chain.from_iterable(expert_map)):
             return f"reports an expert outside -1..{experts - 1}"
         return None
 

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
+from itertools import batched
 
 import structlog
 from msgspec.structs import replace
@@ -72,6 +73,7 @@ log = structlog.get_logger(__name__)
 MIN_STALL_TIMEOUT_S = 5.0
 """A short hold timeout must not fail a long step."""
 MAX_LISTED_RESPONSES = 100
+REQUESTS_PER_LOG_LINE = 128
 REPEATED_CULPRIT_REASON = f"the same request has crashed ranks within the last {REMEMBERED_S / 60:g} minutes"
 
 
@@ -99,6 +101,8 @@ class ElasticClient(ZmqEngineClient):
         self._crash_memory = CrashMemory()
         self._served_epoch = 0
         self._progress_at, self._is_saturated = time.monotonic(), False
+        self._marked_at = self._regrouped_at = 0.0
+        self.num_delivered_tokens = 0
         self._pending_migration = MigrationSummary(0, (), ())
         self._early_exits: dict[int, bool] = {}
         """Whether each rank crashed, for exits reported before the membership without that rank."""
@@ -147,8 +151,9 @@ class ElasticClient(ZmqEngineClient):
 
     def count_from(self, origin: Origin, request_ids: Iterable[str] | None = None) -> int:
         """Count those of these requests, or of all, that came from `origin` or a later one."""
-        entries = self.ledger.entries if request_ids is None else filter(None, map(self.ledger.get, request_ids))
-        return sum(entry.origin >= origin for entry in entries)
+        if request_ids is None:
+            return sum(count for other, count in self.ledger.count_by_origin.items() if other >= origin)
+        return sum(entry.origin >= origin for entry in filter(None, map(self.ledger.get, request_ids)))
 
     @property
     def protected_share(self) -> float | None:
@@ -187,7 +192,10 @@ class ElasticClient(ZmqEngineClient):
             self._crash_memory.remember(digest_request(entry.request), crashes, time.monotonic())
 
     def mark_progress(self) -> None:
-        distrust.mark_progress(self.ledger.entries, time.time())
+        """This looks at every request, so it waits while clients do. A late mark only distrusts more tokens."""
+        if self._progress_at > max(self._marked_at, self._regrouped_at) and self._membership.serving:
+            self._marked_at = time.monotonic()
+            distrust.mark_progress(self.ledger.entries, time.time())
 
     def find_overdue(self) -> list[str]:
         """Return the requests that have waited out the hold timeout for a group that finishes no step."""
@@ -206,7 +214,7 @@ class ElasticClient(ZmqEngineClient):
         """Roll all requests back to `since`. API servers start those without a stream again, from the beginning."""
         self.observer.on_attempts_end([entry.request_id for entry in self.ledger.attempts.values()], MOVED)
         for owner, attempts in self.ledger.withdraw_all().items():
-            self._abort_in_background(attempts, owner)
+            self._abort_attempts(attempts, owner)
         ended = set(self._recent_responses.find(since, ())[0])
         for entry in tuple(self.ledger.entries):
             params = entry.request.sampling_params
@@ -256,10 +264,10 @@ class ElasticClient(ZmqEngineClient):
         if is_new_epoch:
             self._served_epoch = membership.epoch
             self._reset_waves(membership.epoch)
-            self.observer.on_interruption(self.ledger.on_group_change())
+            self._regrouped_at = time.monotonic()
         self._drain = update_drain(self._drain, membership, time.monotonic(), immediate=is_new_epoch)
         drained = self._continue_drain()
-        self._reassign_orphans()
+        self._readmit_orphans()
         self.availability.start_serving()
         return MembershipResult(self._pop_migration() if is_new_epoch else None, drained, given_up, culprits)
 
@@ -306,7 +314,7 @@ class ElasticClient(ZmqEngineClient):
         self._num_moves = 0
         drained = self._continue_drain()
         if self.ledger.has_orphans:
-            self._reassign_orphans()
+            self._readmit_orphans()
         self._execute_moves(rebalance_waiting(self.ledger, self._membership.target_ranks), REBALANCED)
         return MembershipResult(drained_by_rank=drained, has_more_moves=self._num_moves >= MAX_MOVES_PER_PASS)
 
@@ -318,12 +326,11 @@ class ElasticClient(ZmqEngineClient):
         if in_grace_period := time.monotonic() < drain.deadline:
             moves = migrate_from_draining(self.ledger, membership.draining, membership.target_ranks)
             drain.moved.update(move.previous_owner for move in moves)
-            self.observer.on_interruption(self.ledger.last_token_times(move.request_id for move in moves))
             self._execute_moves(moves, MOVED)
         for incarnation in membership.draining:
             if attempts := self.ledger.withdraw(incarnation, keep_decoding=in_grace_period):
                 self.observer.on_attempts_end(self.ledger.orphans(), MOVED)
-                self._abort_in_background(list(attempts), incarnation)
+                self._abort_attempts(list(attempts), incarnation)
                 drain.moved[incarnation] += len(attempts)
         if any(map(self.ledger.count_owned, membership.draining)):
             return None
@@ -340,28 +347,23 @@ class ElasticClient(ZmqEngineClient):
         for move in moves:
             attempts_by_owner[move.previous_owner].append(move.attempt_id)
         for incarnation, attempts in attempts_by_owner.items():
-            self._abort_in_background(attempts, incarnation)
+            self._abort_attempts(attempts, incarnation)
         self.observer.on_attempts_end(request_ids, reason)
         self._send_attempts(request_ids)
-
-    def _reassign_orphans(self) -> None:
-        self.observer.on_interruption(self.ledger.last_token_times(self.ledger.orphans()))
-        self._readmit_orphans()
 
     def _readmit_orphans(self) -> None:
         self._send_attempts(self.ledger.assign_orphans(self._membership.target_ranks))
 
     def _send_attempts(self, request_ids: Sequence[str]) -> None:
+        moved = []
         for request_id in request_ids:
             entry = self.ledger.get(request_id)
             assert entry is not None and entry.owner is not None
             rank, tokens = self._membership.ranks[entry.owner], len(entry.output_token_ids)
-            self._trace_attempt(request_id, entry.request, entry.owner, tokens)
-            log.info(
-                "request_readmitted", request=request_id, rank=rank, tokens=tokens, suspect=entry.suspicion.crashes > 0
-            )
-            # In the background, so that the next membership change does not wait for a dying engine.
-            self._background_tasks.spawn(self._submit_attempt(request_id, _build_attempt(entry), entry.owner))
+            self._submit_attempt(request_id, _build_attempt(entry), entry.owner, tokens)
+            moved.append({"id": request_id, "rank": rank, "tokens": tokens, "suspect": entry.suspicion.crashes > 0})
+        for requests in batched(moved, REQUESTS_PER_LOG_LINE):
+            log.info("requests_readmitted", requests=requests)
 
     def _apply_early_exits(self, incarnations: set[int]) -> tuple[str, ...]:
         """Attribute the exits that were reported before the membership change, and return the culprits."""
@@ -385,7 +387,7 @@ class ElasticClient(ZmqEngineClient):
             for entry in others:
                 self.ledger.remove(entry.request_id)
             for attempt_id, owner in attempts:
-                self._abort_in_background([attempt_id], owner)
+                self._abort_attempts([attempt_id], owner)
         self.ledger.remove(request_id)
 
     def on_rank_exit(self, incarnation: int, crashed: bool) -> str | None:
@@ -414,7 +416,7 @@ class ElasticClient(ZmqEngineClient):
         request.client_index = self.client_index
         wrap_seed(request.sampling_params)
         if request.abort_immediately:
-            return await self._free_remote_blocks(request)
+            return self._free_remote_blocks(request)
         if self._remote_prefill is not None:
             self._remote_prefill.validate(request)
         request = pack_prompt(request)
@@ -433,15 +435,13 @@ class ElasticClient(ZmqEngineClient):
             size = prompt_len + len(output), bool(output)
             owner = self.ledger.loads.route(self._membership.target_ranks, *size, lora_id, prefix)
         priority = request.priority if self.vllm_config.scheduler_config.policy == "priority" else 0
-        epoch = self._membership.epoch
+        epoch, origin = self._membership.epoch, CURRENT_ORIGIN.get()
         self._note_work()
         entry = self.ledger.admit(
-            request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch, output
+            request.request_id, request, owner, prompt_len, pinned, priority, lora_id, prefix, epoch, output, origin
         )
         entry.suspicion.crashes, entry.suspicion.group = crashes, get_group(request.sampling_params)
-        entry.origin = CURRENT_ORIGIN.get()
-        self._trace_attempt(request.request_id, request, owner, len(output))
-        await self._submit_attempt(request.request_id, request, owner)
+        self._submit_attempt(request.request_id, request, owner, len(output))
 
     def _requested_owner(self, request: EngineCoreRequest) -> int | None:
         """Return the incarnation of the rank that a cache-aware router requested, if that rank takes requests."""
@@ -457,39 +457,32 @@ class ElasticClient(ZmqEngineClient):
             return None
         return next((one for one in self._membership.target_ranks if self._membership.ranks[one] == rank), None)
 
-    async def _free_remote_blocks(self, request: EngineCoreRequest) -> None:
+    def _free_remote_blocks(self, request: EngineCoreRequest) -> None:
         """Have a rank notify the prefill server that a rejected request's blocks can be freed. No output follows."""
         guard = self._remote_prefill
         if guard is not None and self.availability.is_serving() and guard.claim_for_release(request):
             request.current_wave = self.current_wave
             owner = self.ledger.loads.pick_least_loaded(self._membership.target_ranks)
-            await self._send_to_engine(EngineCoreRequestType.ADD, VLLM.to_wire_request(request), owner)
+            self._send(EngineCoreRequestType.ADD, VLLM.to_wire_request(request), owner)
 
-    def _trace_attempt(self, request_id: str, request: EngineCoreRequest, owner: int, tokens: int) -> None:
+    def _submit_attempt(self, request_id: str, attempt: EngineCoreRequest, owner: int, tokens: int) -> None:
+        """Send an attempt that continues after `tokens` delivered ones."""
         membership = self._membership
-        self.observer.on_attempt_start(request_id, request, membership.ranks[owner], membership.epoch, tokens)
-
-    async def _submit_attempt(self, request_id: str, attempt: EngineCoreRequest, owner: int) -> None:
-        """Send one attempt, unless its request is aborted or moved before it can be sent."""
-        attempt_id = attempt.request_id
+        self.observer.on_attempt_start(request_id, attempt, membership.ranks[owner], membership.epoch, tokens)
         attempt.current_wave = self.current_wave
         try:
-            message = VLLM.to_wire_request(attempt)
-            await self._send_to_engine(
-                EngineCoreRequestType.ADD, message, owner, lambda: self.ledger.is_attempt_active(attempt_id)
-            )
-            await self._wake_engines(owner)
+            self._send(EngineCoreRequestType.ADD, VLLM.to_wire_request(attempt), owner)
+            self._wake_engines(owner)
         except Exception as error:  # the request is already in the ledger, and later attempts have no caller
             log.error("request_not_added", request=request_id, exc_info=error)
             self.failures.put_nowait((request_id, describe_send_failure(error), HTTPStatus.SERVICE_UNAVAILABLE))
 
     async def abort_requests_async(self, request_ids: list[str]) -> None:
-        for owner, attempt_ids in self._remove_requests(request_ids).items():
-            await self._send_to_engine(EngineCoreRequestType.ABORT, attempt_ids, owner)
+        self.abort_nowait(request_ids)
 
     def abort_nowait(self, request_ids: list[str]) -> None:
         for owner, attempt_ids in self._remove_requests(request_ids).items():
-            self._abort_in_background(attempt_ids, owner)
+            self._abort_attempts(attempt_ids, owner)
 
     def _remove_requests(self, request_ids: list[str]) -> dict[int, list[str]]:
         """Remove requests from the ledger, and return their active attempt ids by owner."""
@@ -535,6 +528,7 @@ class ElasticClient(ZmqEngineClient):
         `clock_offset_s` converts the rank's clock to ours. This runs for every token, so the fast path avoids calls.
         """
         attempts, traced = self.ledger.attempts, self.observer.traces is not None
+        gaps, regrouped_at = self.observer.token_gaps, self._regrouped_at
         delivered: list[EngineCoreOutput] = []
         unknown: list[str] = []
         for output in outputs:
@@ -547,6 +541,8 @@ class ElasticClient(ZmqEngineClient):
                 and not traced
             ):
                 entry.output_token_ids.fromlist(output.new_token_ids)
+                if entry.last_token_time < regrouped_at:
+                    gaps.append(now - entry.last_token_time)
                 entry.last_token_time = now
                 output.request_id = entry.request_id
                 delivered.append(output)
@@ -555,8 +551,8 @@ class ElasticClient(ZmqEngineClient):
                     event.timestamp += clock_offset_s
                 delivered.append(output)
         if unknown:  # left by a dead front end; the rank would compute them to completion
-            self._abort_in_background(unknown, incarnation)
-        self.observer.on_delivered(delivered, now)
+            self._abort_attempts(unknown, incarnation)
+        self.num_delivered_tokens += sum([len(output.new_token_ids) for output in delivered])
         return delivered
 
     def _deliver_slow_path(
@@ -591,13 +587,13 @@ class ElasticClient(ZmqEngineClient):
         if repeated and not (output.new_token_ids or finished):
             return False
         if tokens:
+            if (since := entry.last_token_time) and (since < self._regrouped_at or entry.moved_from is not None):
+                observer.token_gaps.append(now - since)
             entry.last_token_time = now
         output.request_id = entry.request_id
         if entry.moved_from is not None and (prefill := output.prefill_stats) is not None:
             observer.on_move_completed(entry.moved_from, prefill)
-            if (
-                entry.cache.pool_nodes
-            ):  # the request computed these tokens itself, so its usage must not show them as cached
+            if entry.cache.pool_nodes:  # the request computed these tokens itself, so they must not count as cached
                 prefill.num_cache_creation_tokens += prefill.num_external_cached_tokens
                 prefill.set(prefill.num_prompt_tokens, prefill.num_local_cached_tokens, 0)
         if tokens:
@@ -607,7 +603,7 @@ class ElasticClient(ZmqEngineClient):
             strip_prefill_results(output)
         elif tokens or finished:
             self._load_sampler.on_first_token(entry, now)
-        observer.on_output(output, now)
+        observer.on_output(output)
         return True
 
     def _on_non_finite_logits(self, attempt_id: str, incarnation: int, now: float) -> None:

@@ -6,7 +6,8 @@ ZMQ identities are incarnations, not ranks, so a dead process's buffered message
 import asyncio
 import itertools
 import time
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Sequence
 from typing import Any
 
 import structlog
@@ -31,6 +32,7 @@ NO_ENGINE_INDEX = -1
 
 CONNECT_TIMEOUT_S = 5.0
 CONNECT_RETRY_S = 0.005
+MORE_FRAMES = int(zmq.SNDMORE)
 
 
 class ZmqEngineClient(BaseEngineClient):
@@ -40,7 +42,8 @@ class ZmqEngineClient(BaseEngineClient):
         context = zmq.Context(io_threads=2)
         super().__init__(config, hold_timeout_s, context)
         self.ctx = zmq.asyncio.Context(context)
-        self.input_socket = make_zmq_socket(self.ctx, input_address, zmq.ROUTER, bind=True)
+        # Its queues have no limit, so a send never blocks. pyzmq's asyncio wrapper would triple the cost of each.
+        self.input_socket = make_zmq_socket(context, input_address, zmq.ROUTER, bind=True)
         self.input_socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self.input_socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # the old connection of a rank that was cut off may linger
         self.resources.input_socket = self.input_socket
@@ -53,14 +56,16 @@ class ZmqEngineClient(BaseEngineClient):
         self.core_engines: list[bytes] = []
         self.utility_results: dict[int, Any] = {}
         self._pending_utility_calls: dict[int, set[int]] = {}
+        self._unsent: dict[int, deque[Sequence[Any]]] = {}  # by incarnation
         self._call_ids = itertools.count(1)
         self._background_tasks = BackgroundTasks(lambda _: None)
-        """For sends that may block on one receiver, which must not delay all outputs."""
         self._engine_status: dict[Any, Any] = {}
 
     def _set_membership(self, membership: Membership) -> None:
         gone = self._membership.ranks.keys() - membership.ranks.keys()
         super()._set_membership(membership)
+        while self.input_socket.poll(0):  # ZMQ keeps a dead rank's buffers until its first message has been read
+            self.input_socket.recv_multipart()
         self.core_engines = [encode_zmq_identity(incarnation) for incarnation in membership.ranks]
         if self.core_engines:
             self.core_engine = self.core_engines[0]
@@ -74,60 +79,57 @@ class ZmqEngineClient(BaseEngineClient):
         self.current_wave = first_wave(epoch)
         self.engines_running = True
 
-    async def _wake_engines(self, owner: int) -> None:
+    def _wake_engines(self, owner: int) -> None:
         """Wake sleeping engines after `owner` was sent a request."""
         if not self.engines_running:
             # The request itself wakes a single rank, and another message would only compete for its GIL.
-            await self._start_wave(owner if len(self._membership.ranks) == 1 else NO_ENGINE_INDEX)
+            self._start_wave(owner if len(self._membership.ranks) == 1 else NO_ENGINE_INDEX)
 
-    async def _start_wave(self, exclude_engine: int) -> None:
+    def _start_wave(self, exclude_engine: int) -> None:
         """Wake the engines, because all of them take part in every step."""
         self.engines_running = True
-        for incarnation in tuple(self._membership.ranks):
+        for incarnation in self._membership.ranks:
             if incarnation != exclude_engine:
-                await self._send_to_engine(
-                    EngineCoreRequestType.START_DP_WAVE, (self.current_wave, exclude_engine), incarnation
-                )
+                self._send(EngineCoreRequestType.START_DP_WAVE, (self.current_wave, exclude_engine), incarnation)
 
-    async def _send_to_engine(
-        self,
-        kind: EngineCoreRequestType,
-        message: Any,
-        incarnation: int,
-        is_still_needed: Callable[[], bool] = lambda: True,
-    ) -> None:
-        """Send a message to one engine, retrying while it is a member that has not connected yet.
+    def _send(self, kind: EngineCoreRequestType, message: Any, incarnation: int) -> None:
+        """Send a message to one engine. For a member that has not connected yet, it is queued."""
+        frames = (encode_zmq_identity(incarnation), kind.value, *self.encoder.encode(message))
+        if incarnation in self._unsent:
+            self._unsent[incarnation].append(frames)
+        elif not self._try_send(frames):
+            self._unsent[incarnation] = deque([frames])
+            self._background_tasks.spawn(self._send_when_connected(incarnation))
 
-        `is_still_needed` is checked before each try, so that a delayed ADD cannot follow its own ABORT.
-        """
-        parts = (encode_zmq_identity(incarnation), kind.value, *self.encoder.encode(message))
-        deadline = None
-        while is_still_needed():
-            try:
-                await self.input_socket.send_multipart(parts, copy=False)
-                return
-            except zmq.ZMQError as error:
-                if error.errno != zmq.EHOSTUNREACH:
-                    raise
-            deadline = deadline or time.monotonic() + CONNECT_TIMEOUT_S
-            if incarnation not in self._membership.ranks or time.monotonic() >= deadline:
-                # Its requests stay in the ledger. The supervisor will see an unconnected rank die or hang.
-                log.warning("engine_unreachable", incarnation=incarnation, message=kind.name)
-                return
-            await asyncio.sleep(CONNECT_RETRY_S)
+    def _try_send(self, frames: Sequence[Any]) -> bool:
+        try:
+            for frame in frames[:-1]:
+                self.input_socket.send(frame, MORE_FRAMES, copy=False)
+            self.input_socket.send(frames[-1], copy=False)
+        except zmq.ZMQError as error:
+            if error.errno != zmq.EHOSTUNREACH:  # which only the first frame raises
+                raise
+            return False
+        return True
 
-    def _abort_in_background(self, attempt_ids: list[str], incarnation: int) -> None:
-        self._background_tasks.spawn(self._send_to_engine(EngineCoreRequestType.ABORT, attempt_ids, incarnation))
+    async def _send_when_connected(self, incarnation: int) -> None:
+        unsent, deadline = self._unsent[incarnation], time.monotonic() + CONNECT_TIMEOUT_S
+        try:
+            while unsent and incarnation in self._membership.ranks and time.monotonic() < deadline:
+                await asyncio.sleep(CONNECT_RETRY_S)
+                while unsent and self._try_send(unsent[0]):
+                    unsent.popleft()
+        finally:
+            del self._unsent[incarnation]
+        if unsent:  # its requests stay in the ledger, and the supervisor will see the rank die or hang
+            log.warning("engine_unreachable", incarnation=incarnation, messages=len(unsent))
+
+    def _abort_attempts(self, attempt_ids: list[str], incarnation: int) -> None:
+        self._send(EngineCoreRequestType.ABORT, attempt_ids, incarnation)
 
     def _ensure_output_queue_task(self) -> None:
         if self.resources.output_queue_task is None:
             self.resources.output_queue_task = asyncio.create_task(self._receive_loop(), name="engine-outputs")
-            self._background_tasks.spawn(self._discard_ready_messages())
-
-    async def _discard_ready_messages(self) -> None:
-        """Read the message that each rank sends on connecting. ZMQ keeps a dead rank's buffers until it is read."""
-        while not self.input_socket.closed:
-            await self.input_socket.recv_multipart()
 
     async def _receive_loop(self) -> None:
         output_socket = self.resources.output_socket
@@ -153,7 +155,7 @@ class ZmqEngineClient(BaseEngineClient):
             return
         if outputs.start_wave is not None and outputs.start_wave >= self.current_wave:
             self.current_wave = outputs.start_wave
-            self._background_tasks.spawn(self._start_wave(incarnation))
+            self._start_wave(incarnation)
         if outputs.wave_complete is not None and outputs.wave_complete >= self.current_wave:
             self.current_wave = outputs.wave_complete + 1
             self.engines_running = False
@@ -176,7 +178,5 @@ class ZmqEngineClient(BaseEngineClient):
         call_id = next(self._call_ids)
         future = self.utility_results[call_id] = asyncio.get_running_loop().create_future()
         self._pending_utility_calls.setdefault(incarnation, set()).add(call_id)
-        await self._send_to_engine(
-            EngineCoreRequestType.UTILITY, (self.client_index, call_id, method, args), incarnation
-        )
+        self._send(EngineCoreRequestType.UTILITY, (self.client_index, call_id, method, args), incarnation)
         return await future

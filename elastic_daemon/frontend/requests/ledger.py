@@ -11,16 +11,18 @@ and each lost owner to `poison.py`.
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, groupby
 
 from elastic_daemon.frontend.requests import distrust, poison
 from elastic_daemon.frontend.requests.cache_tracker import CacheTracker
 from elastic_daemon.frontend.requests.ledger_entry import CachedBlocks, LedgerEntry, LoadShare
+from elastic_daemon.frontend.requests.origin import Origin
 from elastic_daemon.frontend.requests.prefix_index import PrefixKeys
 from elastic_daemon.frontend.requests.rank_queues import RankQueues
-from elastic_daemon.frontend.requests.routing import RankLoads
+from elastic_daemon.frontend.requests.routing import LoadOrder, RankLoads
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 
 EARLIER_FRONTEND = -1
@@ -53,22 +55,19 @@ class Ledger[R]:
         self.attempts: dict[str, LedgerEntry[R]] = {}
         """The active attempts by id. Public, because a method call per token would be too slow."""
         self._suspended: set[str] = set()  # requests without an owner that must not get one yet
+        self._off_fast_path: dict[str, LedgerEntry[R]] = {}
+        """Includes all that wait, have moved or are suspects. A recovery looks at these, and not at every request."""
         self._admission_counter = count()
-        self._finished_tokens = 0  # of removed requests
+        self.count_by_origin: Counter[Origin] = Counter()
         self.loads = RankLoads()
         self.queues = RankQueues(self.loads)
         self.caches = CacheTracker(self._entries.values(), self.loads, min_pooled_tokens)
-        self.suspects = poison.Suspects(self._entries.values())
-
-    @property
-    def num_delivered_tokens(self) -> int:
-        """The total number of tokens delivered since startup."""
-        return self._finished_tokens + sum(len(entry.output_token_ids) for entry in self._entries.values())
+        self.suspects = poison.Suspects(self._entries.values(), self._off_fast_path.values())
 
     @property
     def num_resuming(self) -> int:
         """The number of requests that left a lost or draining rank, and have had no token since."""
-        return sum(entry.moved_from is not None for entry in self._entries.values())
+        return sum(entry.moved_from is not None for entry in self._off_fast_path.values())
 
     @property
     def num_suspended(self) -> int:
@@ -89,6 +88,11 @@ class Ledger[R]:
         """All entries, oldest first."""
         return self._entries.values()
 
+    @property
+    def unanswered(self) -> Iterable[LedgerEntry[R]]:
+        """The entries without any token."""
+        return (entry for entry in self._off_fast_path.values() if not entry.output_token_ids)
+
     def get(self, request_id: str) -> LedgerEntry[R] | None:
         return self._entries.get(request_id)
 
@@ -107,14 +111,17 @@ class Ledger[R]:
         prefix: PrefixKeys | None = None,
         epoch: int = 0,
         output_token_ids: Sequence[int] = (),
+        origin: Origin = Origin.CLIENT,
     ) -> LedgerEntry[R]:
         """Add a request, whose client may already have `output_token_ids`. Raise ValueError if its id is in flight."""
         if request_id in self._entries or request_id in self.attempts:
             raise ValueError(f"request {request_id} is already in flight")
         share = LoadShare(priority, lora_id, next(self._admission_counter))
-        entry = self._entries[request_id] = LedgerEntry(
+        entry = self._entries[request_id] = self._off_fast_path[request_id] = LedgerEntry(
             request_id, request, None, request_id, num_prompt_tokens, epoch, pinned, share, CachedBlocks(prefix)
         )
+        entry.origin = origin
+        self.count_by_origin[origin] += 1
         entry.output_token_ids.extend(output_token_ids)
         entry.num_resumed_tokens = len(output_token_ids)
         if output_token_ids:
@@ -166,6 +173,10 @@ class Ledger[R]:
             entry.cache.is_restoring = False
         has_tokens = bool(tokens)
         entry.fast_path = poison.record_output(entry, has_tokens) and has_tokens and not distrust.is_unconfirmed(entry)
+        if entry.fast_path:
+            self._off_fast_path.pop(entry.request_id, None)
+        else:
+            self._off_fast_path[entry.request_id] = entry
         if finished:
             entry.suspicion.crashes = 0
             self.remove(entry.request_id)
@@ -177,19 +188,12 @@ class Ledger[R]:
         if entry is not None:
             self._on_removed(entry)
             self._suspended.discard(request_id)
-            self._finished_tokens += len(entry.output_token_ids)
+            self._off_fast_path.pop(request_id, None)
+            self.count_by_origin[entry.origin] -= 1
             if entry.owner is not None:
                 self.caches.on_attempt_end(entry, entry.owner)
                 self._unassign(entry, entry.owner)
         return entry
-
-    def on_group_change(self) -> dict[str, float]:
-        """Return the `last_token_times` of all requests, from which their token gaps are measured."""
-        return {rid: entry.last_token_time for rid, entry in self._entries.items() if entry.output_token_ids}
-
-    def last_token_times(self, request_ids: Iterable[str]) -> dict[str, float]:
-        """Return when each of these requests last got a token, omitting those without tokens."""
-        return {rid: entry.last_token_time for rid in request_ids if (entry := self._entries[rid]).output_token_ids}
 
     def orphan_requests(self, incarnations: Iterable[int]) -> MigrationSummary:
         """Orphan the requests of dead incarnations, and give up those that have lost too many owners."""
@@ -242,6 +246,7 @@ class Ledger[R]:
         assert entry.owner is not None
         self._unassign(entry, entry.owner)
         entry.owner, entry.fast_path, entry.pinned = None, False, False
+        self._off_fast_path[entry.request_id] = entry
 
     def suspend(self, entry: LedgerEntry[R]) -> None:
         """Keep a request without an owner until `unsuspend`. Its owner has ended the attempt and evicted its blocks."""
@@ -261,7 +266,8 @@ class Ledger[R]:
 
     def orphans(self) -> list[str]:
         """Return the requests that need an owner, oldest first."""
-        return [rid for rid, entry in self._entries.items() if entry.owner is None and rid not in self._suspended]
+        orphans = [e for rid, e in self._off_fast_path.items() if e.owner is None and rid not in self._suspended]
+        return [entry.request_id for entry in sorted(orphans, key=lambda entry: entry.load.admission_index)]
 
     @property
     def has_orphans(self) -> bool:
@@ -278,11 +284,17 @@ class Ledger[R]:
         for target in targets:
             self.queues.mark_scheduled(target)
         orphans = [self._entries[request_id] for request_id in self.orphans()]
-        for entry in sorted(orphans, key=lambda entry: (not entry.output_token_ids, -entry.num_tokens)):
-            if eligible := quota.eligible(entry, targets):
-                owner = self.route(entry, eligible)
-                quota.take(entry, owner)
-                self.start_attempt(entry.request_id, owner)
+        by_length = sorted(orphans, key=lambda entry: (not entry.output_token_ids, -entry.num_tokens))
+        for resumed, entries in groupby(by_length, key=lambda entry: bool(entry.output_token_ids)):
+            order = LoadOrder(self.loads, targets, resumed)
+            for entry in entries:
+                if eligible := quota.eligible(entry, targets):
+                    is_particular = entry.suspicion.crashes or entry.strike or entry.load.lora_id
+                    cache = entry.cache
+                    owner = None if is_particular else order.pick(entry.num_tokens, cache.prefix, cache.pool_nodes)
+                    owner = self.route(entry, eligible) if owner is None else owner
+                    quota.take(entry, owner)
+                    self.start_attempt(entry.request_id, owner)
         orphans.sort(key=lambda entry: entry.num_tokens if entry.output_token_ids else math.inf)
         return [entry.request_id for entry in orphans if entry.owner is not None]
 

@@ -69,7 +69,8 @@ class LoadSampler[R]:
         new_refusals, self._refused = max(refused - self._refused, 0), refused
         if not incarnations or ledger.num_resuming:
             self.on_group_change(now)
-        self._measure_itl()
+        if now >= self._settled_at:
+            self._measure_itl()
         loads = [ledger.loads[incarnation] for incarnation in incarnations]
         if not (batch_slots := [load.capacity.max_num_seqs for load in loads if load.capacity is not None]):
             return None
@@ -101,5 +102,4 @@ class LoadSampler[R]:
     def _count_overdue(self, now: float) -> int:
         if now - self._settled_at < QUEUED_AFTER_S:
             return 0
-        entries = self._ledger.entries
-        return sum(not entry.output_token_ids and self._age_s(entry.request) > QUEUED_AFTER_S for entry in entries)
+        return sum(self._age_s(entry.request) > QUEUED_AFTER_S for entry in self._ledger.unanswered)

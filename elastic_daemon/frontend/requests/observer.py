@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 
 from vllm.v1.engine import EngineCoreOutput, EngineCoreRequest
 from vllm.v1.metrics.stats import PrefillStats
 
 from elastic_daemon.frontend.requests.admission import AdmissionQueue, SharedRequestCounts
-from elastic_daemon.telemetry.metrics import TokenGapTracker
 
 if TYPE_CHECKING:
     from elastic_daemon.telemetry.tracing import AttemptTracer
@@ -19,8 +19,8 @@ class RequestObserver:
     def __init__(self, shared_counts: SharedRequestCounts | None = None) -> None:
         self.queue = AdmissionQueue(shared_counts)
         self.traces: AttemptTracer | None = None
-        self._gaps = TokenGapTracker()
-        self._closed_gaps: list[float] = []
+        self.token_gaps: list[float] = []
+        """The seconds from a request's last token before a group change or a move to its first one after."""
         self._moved_tokens: dict[int, tuple[int, int]] = {}
 
     def pop_moved_tokens(self) -> dict[int, tuple[int, int]]:
@@ -35,10 +35,10 @@ class RequestObserver:
             recomputed + prefill.num_computed_tokens,
         )
 
-    def pop_token_gaps(self) -> list[float]:
-        """Return the token gaps across interruptions that were measured since the last call, in seconds."""
-        gaps, self._closed_gaps = self._closed_gaps, []
-        return gaps
+    def pop_token_gaps(self) -> tuple[tuple[float, int], ...]:
+        """Return the gaps since the last call, each with its number of requests. Those of one rank are mostly equal."""
+        gaps, self.token_gaps = self.token_gaps, []
+        return tuple(Counter(gaps).items())
 
     def on_attempt_start(self, request_id: str, request: EngineCoreRequest, rank: int, epoch: int, tokens: int) -> None:
         """Record an attempt on `rank` that resumes after `tokens` delivered tokens."""
@@ -50,27 +50,15 @@ class RequestObserver:
         if self.traces is not None:
             self.traces.interrupt(request_ids, reason)
 
-    def on_interruption(self, last_token_times: Mapping[str, float]) -> None:
-        """Start measuring token gaps for requests that continue in another group or on another rank."""
-        self._gaps.start_gaps(last_token_times)
-
-    def on_delivered(self, outputs: Iterable[EngineCoreOutput], now: float) -> None:
-        """Close the token gaps of a step's outputs, including those that take the fast path and skip `on_output`."""
-        if self._gaps.has_open_gaps:
-            gaps = [self._gaps.on_tokens(output.request_id, now) for output in outputs if output.new_token_ids]
-            self._closed_gaps += [gap for gap in gaps if gap is not None]
-
-    def on_output(self, output: EngineCoreOutput, now: float) -> None:
+    def on_output(self, output: EngineCoreOutput) -> None:
         request_id = output.request_id
         if self.traces is not None:
             self.traces.add_tokens(request_id, len(output.new_token_ids))
         if output.finished:
-            self.on_delivered((output,), now)  # before its gap is forgotten
             self.on_requests_end((request_id,), str(output.finish_reason))
 
     def on_requests_end(self, request_ids: Collection[str], reason: str) -> None:
         self.queue.remove(request_ids)
-        for request_id in request_ids:
-            self._gaps.remove(request_id)
-            if self.traces is not None:
+        if self.traces is not None:
+            for request_id in request_ids:
                 self.traces.end(request_id, reason)

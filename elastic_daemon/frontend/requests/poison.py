@@ -91,10 +91,11 @@ class SuspectQuota:
 
 
 class Suspects:
-    """Attributes crashes to requests. `entries` is a live view of the ledger."""
+    """Attributes crashes to requests."""
 
-    def __init__(self, entries: Collection[LedgerEntry[Any]]) -> None:
-        self._entries = entries
+    def __init__(self, entries: Collection[LedgerEntry[Any]], candidates: Collection[LedgerEntry[Any]]) -> None:
+        """Both are live views of the ledger. `candidates` includes each entry that `record_output` has not cleared."""
+        self._entries, self._candidates = entries, candidates
         self._num_suspects = 0  # as of the last crash
 
     def attribute_crash(self, incarnation: int, crashed: bool) -> str | None:
@@ -102,7 +103,7 @@ class Suspects:
 
         Return the request that caused the crash, if that is certain. The caller must fail it.
         """
-        affected = {e.request_id: e.suspicion for e in self._entries if e.suspicion.last_dead_owner == incarnation}
+        affected = {e.request_id: e.suspicion for e in self._candidates if e.suspicion.last_dead_owner == incarnation}
         for suspicion in affected.values():
             suspicion.last_dead_owner = None
             if crashed:
@@ -110,19 +111,19 @@ class Suspects:
         if not crashed:
             self._retract_crash(incarnation)
             return None
-        self._num_suspects = sum(entry.suspicion.crashes > 0 for entry in self._entries)
+        self._num_suspects = sum(entry.suspicion.crashes > 0 for entry in self._candidates)
         max_crashes = max((suspicion.crashes for suspicion in affected.values()), default=0)
         if max_crashes < MAX_CRASHES:
             return None
         suspects = {request_id for request_id, suspicion in affected.items() if suspicion.crashes == max_crashes}
         is_certain = len(suspects) == 1
-        for entry in self._entries:
+        for entry in self._candidates:
             if entry.request_id not in suspects and (is_certain or entry.request_id in affected):
                 entry.suspicion.crashes = 0
         return suspects.pop() if is_certain else None
 
     def make_quota(self, num_ranks: int) -> SuspectQuota:
-        suspects = [entry for entry in self._entries if entry.suspicion.crashes]
+        suspects = [entry for entry in self._candidates if entry.suspicion.crashes]
         max_per_rank = math.ceil(self._num_suspects / (ISOLATION_ROUNDS * num_ranks))
         if any(entry.suspicion.crashes >= MAX_CRASHES for entry in suspects):
             max_per_rank = 1
@@ -142,6 +143,6 @@ class Suspects:
         return room
 
     def _retract_crash(self, incarnation: int) -> None:
-        for suspicion in (entry.suspicion for entry in self._entries) if self._num_suspects else ():
+        for suspicion in (entry.suspicion for entry in self._candidates) if self._num_suspects else ():
             if suspicion.crashes and suspicion.last_crashed_owner == incarnation:
                 suspicion.crashes, suspicion.last_crashed_owner = suspicion.crashes - 1, None

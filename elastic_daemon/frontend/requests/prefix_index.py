@@ -13,7 +13,7 @@ Keys only affect routing: a false match costs a prefill, and can never expose an
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, filterfalse, pairwise
 
@@ -150,24 +150,34 @@ class PrefixMatch:
         return max(self.ranks_by_tokens)
 
 
-def _group_by_checkpoint(checkpoints: list[int], indexes: Mapping[int, PrefixIndex]) -> dict[int, list[int]]:
-    """Return the ranks by the position of their last checkpoint. An index that has a key also has its parents."""
+def _find_depth(checkpoints: list[int], index: PrefixIndex) -> int:
+    """Return the position of the last checkpoint in an index. One that has a key also has its parents."""
     backwards = checkpoints[:0:-1]
+    return len(backwards) - bisect_left(backwards, True, key=index.keys.__contains__)
 
-    def find_depth(index: PrefixIndex) -> int:
-        return len(backwards) - bisect_left(backwards, True, key=index.keys.__contains__)
 
+def has_longer_match(prefix: PrefixKeys, index: PrefixIndex, others: Iterable[PrefixIndex]) -> bool:
+    """Return whether one of `others` has more of the request's checkpoints than `index`."""
+    checkpoints = prefix.checkpoints(prefix.readable_tokens)
+    if (depth := _find_depth(checkpoints, index) + 1) == len(checkpoints):
+        return False
+    following = checkpoints[depth]
+    return any([following in other.keys for other in others])  # noqa: C419 - usually none has, and a list is faster
+
+
+def _group_by_checkpoint(checkpoints: list[int], indexes: Mapping[int, PrefixIndex]) -> dict[int, list[int]]:
+    """Return the ranks by the position of their last checkpoint."""
     # Most ranks have what the first one has: nothing, or a system prompt. Only the others are searched.
-    depth, others = find_depth(next(iter(indexes.values()))), []
+    depth, others = _find_depth(checkpoints, next(iter(indexes.values()))), []
     if depth:
         last = checkpoints[depth]
         others += [rank for rank, index in indexes.items() if last not in index.keys]
-    if depth < len(backwards):
+    if depth < len(checkpoints) - 1:
         following = checkpoints[depth + 1]
         others += [rank for rank, index in indexes.items() if following in index.keys]
     ranks_by_tokens = {_CHECKPOINTS[depth]: list(filterfalse(set(others).__contains__, indexes))}
     for rank in others:
-        ranks_by_tokens.setdefault(_CHECKPOINTS[find_depth(indexes[rank])], []).append(rank)
+        ranks_by_tokens.setdefault(_CHECKPOINTS[_find_depth(checkpoints, indexes[rank])], []).append(rank)
     return ranks_by_tokens
 
 

@@ -13,7 +13,13 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from elastic_daemon.frontend.requests.prefix_index import PrefixIndex, PrefixKeys, PrefixMatch, match_prefix
+from elastic_daemon.frontend.requests.prefix_index import (
+    PrefixIndex,
+    PrefixKeys,
+    PrefixMatch,
+    has_longer_match,
+    match_prefix,
+)
 
 KV_CACHE_HIGH_WATERMARK = 0.9
 """The KV cache usage above which running requests need the rest to grow."""
@@ -258,6 +264,30 @@ class RankLoads(defaultdict[int, RankLoad]):
     ) -> int:
         """Return the best incarnation for a request of `tokens` tokens. Ties go to the first one."""
         return min(incarnations, key=lambda incarnation: self[incarnation].routing_cost(tokens, resumed, lora_id))
+
+
+class LoadOrder:
+    """The ranks by load, while many requests are placed at once. Comparing all for each would prolong the pause."""
+
+    def __init__(self, loads: RankLoads, incarnations: Sequence[int], resumed: bool) -> None:
+        self._loads, self._resumed = loads, resumed
+        self._indexes = [loads[rank].prefixes for rank in incarnations]
+        self._pool_nodes = {loads[rank].pool_node for rank in incarnations}
+        self._heap = [(loads[rank].routing_cost(0, resumed), rank) for rank in incarnations]
+        heapq.heapify(self._heap)
+
+    def pick(self, tokens: int, prefix: PrefixKeys | None, pool_nodes: frozenset[str]) -> int | None:
+        """Return the least loaded rank, or None if another may suit this request better."""
+        if pool_nodes and len(self._pool_nodes) > 1 and not pool_nodes.isdisjoint(self._pool_nodes):
+            return None
+        while True:
+            known, rank = self._heap[0]
+            if (cost := self._loads[rank].routing_cost(0, self._resumed)) == known:
+                break
+            heapq.heapreplace(self._heap, (cost, rank))  # costs only rise, so the others need no update
+        load = self._loads[rank]
+        lacks_room = not cost[1] and load.routing_cost(tokens, self._resumed)[1]
+        return None if lacks_room or (prefix and has_longer_match(prefix, load.prefixes, self._indexes)) else rank
 
 
 def pick_rank(

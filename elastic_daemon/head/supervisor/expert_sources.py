@@ -1,7 +1,7 @@
 """Tells the nodes which sources of experts a repair may need: their host copies, and the checkpoint."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import PlacementView
@@ -45,8 +45,9 @@ class CopyClassifier:
         self._classified: PlacementView | None = None
         self._executor = CallerRunsExecutor(1, "copies")  # the default one may be busy with clients or a slow disk
 
-    async def run(self) -> None:
+    async def run(self, wait_out_recovery: Callable[[], Awaitable[None]]) -> None:
         while True:
+            await wait_out_recovery()
             await self.check()
             await asyncio.sleep(CLASSIFY_INTERVAL_S)
 

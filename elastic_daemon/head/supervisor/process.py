@@ -123,7 +123,9 @@ class Supervisor:
     async def run(self) -> int:
         """Serve until stopped and return the exit code. Raise ElasticError if startup fails."""
         links, result = self.links, None
-        history = asyncio.create_task(run_with_restart("history", self._history.run))
+        history = asyncio.create_task(
+            run_with_restart("history", partial(self._history.run, links.loop.wait_out_recovery))
+        )
         try:
             await self._start()
             result = await self._serve()
@@ -228,7 +230,8 @@ class Supervisor:
         if settings.host_copies_enabled:
             yield "resident_checkpoint", partial(keep_checkpoint_cached, self._needs_checkpoint, links.nodes.broadcast)
         if settings.host_copies_for_peers:
-            yield "copy_classification", CopyClassifier(links.loop.placement, links.nodes.send).run
+            classifier = CopyClassifier(links.loop.placement, links.nodes.send)
+            yield "copy_classification", partial(classifier.run, links.loop.wait_out_recovery)
         if (tls := settings.tls) is not None and settings.enable_ssl_refresh:
             yield "ssl_refresh", partial(watch_files, tls.files, partial(self._renew_certificate, tls))
 

@@ -51,5 +51,5 @@ def test_guidance_grammar_is_replayed_on_another_rank(cluster):
     fields = {"structured_outputs": {"json": GUIDANCE_ONLY_SCHEMA}, "ignore_eos": False}
     moved = run_streams(cluster, prompts, during=lambda: cluster.kill(0), in_order=True, **fields)
     assert [event["rank"] for event in cluster.events("rank_excluded")[before:]] == [0]
-    assert cluster.logged("request_readmitted")
+    assert cluster.readmitted()
     assert_same(moved, run_streams(cluster, prompts, **fields))

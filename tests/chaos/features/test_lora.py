@@ -123,7 +123,7 @@ def test_lora_streams_survive_a_kill(expected: dict[str, list[list[int]]], clust
     )
     assert len({seen.text for seen in streams[: len(MODELS)]}) > 2, "the adapters change the output"
     assert cluster.health()["last_shrink"]["requests"]["lost"] == 0
-    moved = Counter(event["request"].split("-")[1] for event in cluster.logged("request_readmitted"))
+    moved = Counter(event["id"].split("-")[1] for event in cluster.readmitted())
     assert len(moved) > 1, "streams of several adapters were replayed"
 
     cluster.wait_for(lambda: cluster.health()["status"] == "ok" and cluster.pid(1) != victim, 60)

@@ -90,7 +90,7 @@ def models(tmp_path_factory):
 
 def replayed(cluster):
     """Return the number of requests that were replayed on another rank."""
-    return len(cluster.logged("request_readmitted"))
+    return len(cluster.readmitted())
 
 
 @pytest.mark.parametrize("family", READERS)

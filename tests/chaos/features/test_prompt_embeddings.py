@@ -81,5 +81,5 @@ def test_embeddings_mix_with_tokens_whose_embedding_layer_has_a_lora_adapter(clu
 def test_embeddings_give_the_output_of_their_tokens_through_a_kill(cluster):
     tokens = run_embedded(cluster, during=lambda: cluster.kill(0))
     assert tokens == [one.token_ids for one in expected_streams(max_tokens=TOKENS)]
-    assert cluster.logged("request_readmitted")
+    assert cluster.readmitted()
     cluster.wait_for(lambda: cluster.active() == [0, 1])

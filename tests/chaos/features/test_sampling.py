@@ -83,9 +83,7 @@ def test_every_kind_of_sampling_resumes_identically(cluster: Cluster) -> None:
     assert_same(disturbed, reference)
     report = cluster.health()["last_shrink"]["requests"]
     assert report["lost"] == 0 and report["kept"] > 0
-    moved = Counter(
-        event["request"].split("-")[1] for event in cluster.logged("request_readmitted") if event["tokens"] > 0
-    )
+    moved = Counter(event["id"].split("-")[1] for event in cluster.readmitted() if event["tokens"] > 0)
     assert len(moved) == len(kinds(0)), f"a stream of each kind was replayed: {moved}"
     cluster.verify_experts()
 

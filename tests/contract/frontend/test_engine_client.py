@@ -257,8 +257,7 @@ async def test_ready_messages_are_consumed(harness):
     await harness.start_request("r", A, 7)
     async with asyncio.timeout(TIMEOUT_S):
         while harness.client.input_socket.get(zmq.EVENTS) & zmq.POLLIN:
-            await harness.engines[A].send_tokens("r", 7)
-            await harness.delivered()
+            await harness.serve({A: 0})
 
 
 async def test_a_long_prompt_moves_with_the_hashes_of_its_first_rank(harness: Harness) -> None:
@@ -292,9 +291,9 @@ async def test_fast_path_tokens_are_replayed(harness: Harness) -> None:
     for token in (11, 12, 13):
         await harness.engines[B].send_tokens(moved.request_id, token)
         assert await harness.delivered() == ("r", [token], False)
-    assert harness.client.ledger.num_delivered_tokens == 6
+    assert harness.client.num_delivered_tokens == 6
     await harness.client.abort_requests_async(["r"])
-    assert harness.client.ledger.num_delivered_tokens == 6, "finished requests still count"
+    assert harness.client.num_delivered_tokens == 6, "finished requests still count"
 
 
 async def test_remote_timestamps_are_converted_to_local_clock(harness):
@@ -379,16 +378,14 @@ async def test_abort_after_move_goes_to_new_owner(harness: Harness) -> None:
     assert harness.client.in_flight == 0
 
 
-async def test_delayed_add_is_dropped_after_move(harness: Harness) -> None:
+async def test_messages_for_a_rank_that_connects_late_keep_their_order(harness: Harness) -> None:
     harness.connect(B)
     await harness.serve(RANKS)
-    waiting = asyncio.ensure_future(harness.client.add_request_async(request("r")))
-    while harness.client.ledger.count_owned(A) == 0:
-        await asyncio.sleep(0)
+    await harness.client.add_request_async(request("r"))
     await harness.serve(RANKS, frozenset({A}))
     assert prompt_of(await harness.engines[B].added()) == [1, 2, 3]
     harness.connect(A)
-    await asyncio.wait_for(waiting, TIMEOUT_S)
+    assert (await harness.engines[A].added()).request_id == "r"
     assert await harness.engines[A].aborted() == ["r"]
     await harness.serve(RANKS)
     await harness.start_request("s", A)  # and nothing before it
@@ -466,9 +463,9 @@ async def test_token_gap_is_reported_once(harness: Harness) -> None:
             await harness.engines[B].send_tokens(request_id, token)
             await harness.delivered()
     gaps = harness.client.observer.pop_token_gaps()
-    assert len(gaps) == 2, "one had no token yet"
-    assert all(0.05 <= gap < 5 for gap in gaps)
-    assert harness.client.observer.pop_token_gaps() == []
+    assert sum(count for _, count in gaps) == 2, "one had no token yet"
+    assert all(0.05 <= gap < 5 for gap, _ in gaps)
+    assert harness.client.observer.pop_token_gaps() == ()
 
 
 async def test_dead_frontend_requests_are_aborted(harness: Harness) -> None:

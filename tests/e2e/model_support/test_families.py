@@ -65,7 +65,7 @@ def test_amx_mla_kernel_survives_a_kill(checkpoint_cache, tmp_path):
     with Cluster(tmp_path / "run", str(model), *flags) as cluster:
         prompts = [prompt * times for prompt in PROMPTS[:6] for times in (1, 9)]
         streams = run_streams(cluster, prompts, during=lambda: cluster.kill(1), at_tokens=len(prompts) * TOKENS // 2)
-        assert cluster.logged("request_readmitted")
+        assert cluster.readmitted()
         cluster.verify_experts()
     exact = AutoModelForCausalLM.from_pretrained(model, use_kernels=False)
     tokenizer = AutoTokenizer.from_pretrained(model)

@@ -61,7 +61,7 @@ def test_killed_process_loses_its_rank_but_no_request(cluster: Cluster, rank: in
     assert report["ranks"] == [rank]
     assert report["requests"]["lost"] == 0
     assert report["requests"]["replayed"] > 0
-    assert {line["suspect"] for line in cluster.logged("request_readmitted")} == {False}
+    assert {line["suspect"] for line in cluster.readmitted()} == {False}
     cluster.verify_experts()
 
     cluster.wait_until_ok()

@@ -27,7 +27,7 @@ from elastic_daemon.controller.protocol import (
 from elastic_daemon.head.supervisor.links.frontend import FrontendLink
 from elastic_daemon.telemetry import exposition
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.telemetry.metrics import Metrics, TokenGapTracker, monitor_loop_lag
+from elastic_daemon.telemetry.metrics import Metrics, monitor_loop_lag
 from elastic_daemon.wire.frontend_messages import FrontendStats
 from tests.unit.api.fake_control_plane import AUTOSCALE_POLICY, FakeControlPlane
 from tests.unit.telemetry.exported_metrics import EXPORTED, VIEW, render_metrics
@@ -104,12 +104,12 @@ def test_front_end_stats_feed_gaps_and_refusals() -> None:
     link.on_connect(peer := Mock())
     # A previous supervisor has counted the first 500 refusals.
     link.on_message(peer, FrontendStats(0, {}, refused=500, refusal_reason=None, token_gaps=()))
-    link.on_message(peer, FrontendStats(2, {0: 2}, refused=501, refusal_reason=None, token_gaps=(0.12, 3.0)))
+    link.on_message(peer, FrontendStats(2, {0: 2}, refused=501, refusal_reason=None, token_gaps=((0.15, 2), (3.0, 1))))
     samples = render_metrics(metrics)
     assert samples["elastic_requests_refused_total", ""] == 1
-    assert samples["elastic_client_gap_seconds_count", ""] == 2
-    assert samples["elastic_client_gap_seconds_bucket", "0.15"] == 1
-    assert samples["elastic_client_gap_seconds_sum", ""] == pytest.approx(3.12)
+    assert samples["elastic_client_gap_seconds_count", ""] == 3
+    assert samples["elastic_client_gap_seconds_bucket", "0.15"] == 2
+    assert samples["elastic_client_gap_seconds_sum", ""] == pytest.approx(3.3)
 
 
 def test_front_end_stats_feed_the_token_counts() -> None:
@@ -133,29 +133,6 @@ async def test_blocked_loop_shows_as_lag() -> None:
     assert len(lags) > 2
     assert max(lags) > 0.15
     assert min(lags) >= 0
-
-
-def test_gap_spans_the_tokens_around_a_change() -> None:
-    gaps = TokenGapTracker()
-    assert gaps.on_tokens("a", 1.1) is None
-    gaps.start_gaps({"a": 1.1})
-    assert gaps.on_tokens("a", 1.5) == pytest.approx(0.4)
-    assert gaps.on_tokens("a", 1.6) is None, "the gap is closed"
-
-
-def test_two_changes_without_a_token_are_one_gap() -> None:
-    gaps = TokenGapTracker()
-    gaps.start_gaps({"a": 1.0})
-    gaps.start_gaps({"a": 1.0})
-    assert gaps.on_tokens("a", 3.0) == 2.0
-    assert gaps.on_tokens("a", 4.0) is None
-
-
-def test_removed_request_has_no_gap() -> None:
-    gaps = TokenGapTracker()
-    gaps.start_gaps({"gone": 1.0})
-    gaps.remove("gone")
-    assert gaps.on_tokens("gone", 5.0) is None, "a new request with the same id"
 
 
 async def test_totals_agree_with_the_metrics() -> None:

@@ -21,6 +21,7 @@ from elastic_daemon.node.processes.event_loop_liveness import HangDetector
 from elastic_daemon.node.processes.exit_status import may_be_caused_by_request
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.telemetry.exposition import observe_repeated
 from elastic_daemon.telemetry.integrity import NonFiniteLog
 from elastic_daemon.telemetry.metrics import MOVED_TOKEN_LABELS, Metrics
 from elastic_daemon.wire.control_server import FrontendPeer
@@ -233,8 +234,8 @@ class FrontendLink:
         self.refusal_reason = stats.refusal_reason
         if not stats.accepting:
             self._on_not_accepting()
-        for gap in stats.token_gaps:
-            self._metrics.client_gap.observe(gap)
+        for gap, requests in stats.token_gaps:
+            observe_repeated(self._metrics.client_gap, gap, requests)
         self._metrics.kv_pool_protected.set(math.nan if stats.protected_share is None else stats.protected_share)
         for incarnation, counts in stats.moved_tokens.items():
             tokens = dict(zip(MOVED_TOKEN_LABELS, counts, strict=True))

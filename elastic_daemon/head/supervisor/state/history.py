@@ -8,7 +8,7 @@ import contextlib
 import json
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -98,8 +98,9 @@ class HistoryWriter:
         self._error: str | None = None
         self._is_stopped = False
 
-    async def run(self) -> None:
+    async def run(self, wait_out_recovery: Callable[[], Awaitable[None]]) -> None:
         while True:
+            await wait_out_recovery()
             await asyncio.shield(self._save())  # a canceled write would continue, and could overwrite the last one
             await asyncio.sleep(SAVE_INTERVAL_S)
 
