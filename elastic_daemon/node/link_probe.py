@@ -1,7 +1,8 @@
 """Tests which nodes this one can reach, on the interface that its ranks use between nodes.
 
 A probe connects and sends a message of many packets. It passes when the peer's kernel has acknowledged all of them, so
-a busy or stopped process does not look like a broken link. Nothing is ever read from a stranger but to discard it.
+a busy or stopped process does not look like a broken link. Nor does a slow link: one full packet shows that it works.
+Nothing is ever read from a stranger but to discard it.
 """
 
 import asyncio
@@ -51,7 +52,7 @@ def probe_links(peers: Mapping[str, Address]) -> tuple[list[str], list[str]]:
             return _Attempt(sockets.enter_context(socket.socket()), peers[peer])
 
         attempts = {peer: [start(peer) for _ in range(FIRST_ATTEMPTS)] for peer in peers}
-        late = _wait(attempts, all)
+        late = _wait(attempts, lambda shares: min(shares) == 1)
         unreachable = late
         for _ in range(LATER_ROUNDS):
             unreachable = _wait({peer: attempts[peer] for peer in unreachable}, any)
@@ -60,7 +61,7 @@ def probe_links(peers: Mapping[str, Address]) -> tuple[list[str], list[str]]:
     return unreachable, [peer for peer in late if peer not in unreachable]
 
 
-def _wait(attempts: Mapping[str, list["_Attempt"]], enough: Callable[[list[bool]], bool]) -> list[str]:
+def _wait(attempts: Mapping[str, list["_Attempt"]], enough: Callable[[list[float]], bool]) -> list[str]:
     """Return the peers with which not enough attempts have passed in one round."""
     waiting = list(attempts)
     for _ in range(POLLS_PER_ROUND):
@@ -76,11 +77,11 @@ class _Attempt:
         sock.setblocking(False)
         sock.connect_ex(address)
 
-    def advance(self) -> bool:
-        """Return whether the peer has the whole message."""
+    def advance(self) -> float:
+        """Return the share of the message that the peer has."""
         try:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
             unacknowledged = fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))
         except OSError:  # it is still connecting, or has failed
-            return False
-        return not self._unsent and not int.from_bytes(unacknowledged, sys.byteorder)
+            return 0.0
+        return max(1 - (len(self._unsent) + int.from_bytes(unacknowledged, sys.byteorder)) / len(MESSAGE), 0.0)

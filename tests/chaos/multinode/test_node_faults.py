@@ -49,6 +49,8 @@ def test_node_and_link_faults_are_invisible_to_clients(tmp_path: Path, socket_di
             assert_correct_output(one)
             other.speed_up()
             assert not one.events("host_lost")
+            assert not [event for event in one.events("rank_parked") if "broke" in event["reason"]]
+            one.wait_for(lambda: all_serve(one))
 
             # A short outage, while a local rank is drained and the remaining one could not serve alone.
             def hiccup() -> None:
