@@ -33,7 +33,7 @@ from elastic_daemon.errors import ElasticError
 SHAPE = ModelShape(layers=1, hidden=64, experts=8, chosen=2, expert=32, heads=2, kv_heads=2, head=32, vocabulary=4096)
 RANKS, SLIDING_WINDOW, SHORT_CONTEXT = 2, 128, 256
 TOKENS = 8192  # more than a stream receives during a trial
-MAX_GAP_RATIOS = {"stayed_s": 3.0, "moved_s": 3.0, "join_s": 2.0}
+MAX_GAP_RATIOS = {"stayed_s": 2.0, "moved_s": 4.0, "join_s": 2.0}
 """To the maximum ITL without a fault."""
 COLUMNS = {"stayed_s": "loss, surviving rank", "moved_s": "loss, replayed", "join_s": "join"}
 

@@ -32,13 +32,13 @@ from elastic_daemon.settings.environment import api_key_header
 if TYPE_CHECKING:
     from bench.group_size.nodes import Cluster
 
-TARGET_RANKS, TARGET_MS = 72, 100.0
 MAX_TOKENS = 512
 TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 0.002
 QUIET_S, QUIET_CPU_FRACTION = 0.7, 0.1
 """The group has settled after this long without a command or a busy supervisor. A respread is due after 0.5 s."""
 RANK, NODE = "rank", "node"
+TARGET_RANKS, TARGET_MS = 72, {RANK: 50.0, NODE: 100.0}
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -96,7 +96,7 @@ class GroupSizeReport(Report):
             sizes = sorted({cost.ranks for cost in self.costs if cost.lost == lost})
             if TARGET_RANKS in sizes:
                 what = f"a {lost} of {TARGET_RANKS} ranks: ms before tokens"
-                targets.append(at_most(what, TARGET_MS, self.median_ms(TARGET_RANKS, lost)))
+                targets.append(at_most(what, TARGET_MS[lost], self.median_ms(TARGET_RANKS, lost)))
             for small, large in itertools.pairwise(sizes):
                 growth = self.median_ms(large, lost) / self.median_ms(small, lost)
                 targets.append(at_most(f"a {lost}: growth from {small} to {large} ranks", large / small, growth))

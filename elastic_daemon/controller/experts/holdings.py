@@ -95,7 +95,9 @@ class ExpertTracker:
         self.damaged.setdefault(rank, set()).update(slots)
 
     def reported_placement(self, ranks: tuple[int, ...]) -> Placement:
-        return Placement(self._num_experts, {rank: np.array(self.expert_maps[rank]) for rank in ranks})
+        ids = chain.from_iterable(chain.from_iterable(map(self.expert_maps.__getitem__, ranks)))
+        table = np.fromiter(ids, np.int64).reshape(len(ranks), -1, self._num_slots)
+        return Placement(self._num_experts, dict(zip(ranks, table, strict=True)))
 
     def update_expert_map(self, record: RankRecord, expert_map: ExpertMap) -> None:
         """Record the new expert map of a serving rank."""

@@ -651,13 +651,11 @@ def _build_attempt(entry: LedgerEntry[EngineCoreRequest]) -> EngineCoreRequest:
     """Build the request for the entry's current attempt, which resumes after the delivered tokens."""
     request = copy.copy(entry.request)
     request.request_id = entry.attempt_id
-    request.sampling_params = without_remote_blocks(request.sampling_params)  # the last owner may have consumed them
-    if request.sampling_params is not None:
-        request.sampling_params = with_admission_epoch(request.sampling_params, entry.admission_epoch)
-    if request.sampling_params is not None and (entry.output_token_ids or get_resume_tokens(request.sampling_params)):
-        request.sampling_params = make_resume_params(request.sampling_params, entry.output_token_ids)
-    if request.sampling_params is not None and entry.cache.prompt_hashes:
-        request.sampling_params = with_extra_bytes(request.sampling_params, HASHES_KEY, entry.cache.prompt_hashes)
-    if request.sampling_params is not None and entry.has_strike:
-        request.sampling_params = without_cached_blocks(request.sampling_params)
+    if (params := without_remote_blocks(request.sampling_params)) is not None:  # the last owner may have consumed them
+        params = with_admission_epoch(params, entry.admission_epoch)
+        if entry.output_token_ids or get_resume_tokens(params):
+            params = make_resume_params(params, entry.output_token_ids)
+        if entry.cache.prompt_hashes:
+            params = with_extra_bytes(params, HASHES_KEY, entry.cache.prompt_hashes)
+        request.sampling_params = without_cached_blocks(params) if entry.has_strike else params
     return request

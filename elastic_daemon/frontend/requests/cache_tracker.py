@@ -23,9 +23,14 @@ class CacheTracker:
         load, cache = self._loads[owner], entry.cache
         cache.num_cached_tokens = 0
         if cache.prefix is not None:  # index the prompt at once: the rank will have it before it runs a later request
+            is_exact = entry.moved_from is None  # otherwise clients wait, and the tails can follow when it ends
             if not entry.has_strike:
-                cache.num_cached_tokens = match_prefix(cache.prefix, {owner: load.prefixes}).tokens
-            cache.added_keys = load.cache_prefix(cache.prefix)
+                cache.num_cached_tokens = (
+                    match_prefix(cache.prefix, {owner: load.prefixes}).tokens
+                    if is_exact
+                    else load.prefixes.count_matching(cache.prefix)
+                )
+            cache.added_keys = load.cache_prefix(cache.prefix, is_exact)
         # Without an output token, it is unknown how far the prefill got.
         cache.is_restoring = bool(entry.output_token_ids) and load.is_on(cache.pool_nodes) and not entry.has_strike
         if cache.is_restoring:

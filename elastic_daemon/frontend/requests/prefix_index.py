@@ -74,14 +74,14 @@ class PrefixKeys:
             self._tails[end] = self._hash(parent, start, end)
         return self._tails[end]
 
-    def weighted_keys(self) -> list[tuple[int, int]]:
+    def weighted_keys(self, with_tails: bool = True) -> list[tuple[int, int]]:
         """Return the (key, tokens) to store, parents first. Tail keys count no tokens, because they overlap.
 
         The prompt has its own tail, because the next turn may omit the output, as it does with reasoning.
         """
         checkpoints = self.checkpoints(len(self))
         keys = list(zip(checkpoints[1:], _STEPS, strict=False))
-        for length in {len(self._prompt), len(self)}:
+        for length in {len(self._prompt), len(self)} if with_tails else ():
             depth = bisect_right(_CHECKPOINTS, length) - 1
             key, start = checkpoints[depth], _CHECKPOINTS[depth]
             while length - start >= MIN_STEP:
@@ -110,16 +110,20 @@ class PrefixIndex:
         """The tokens of each key, oldest first. The garbage collector skips a plain dict of integers."""
         self.num_tokens = 0
 
-    def add(self, prefix: PrefixKeys, max_tokens: int | None) -> list[int]:
+    def add(self, prefix: PrefixKeys, max_tokens: int | None, with_tails: bool = True) -> list[int]:
         """Store or refresh a sequence in a cache of `max_tokens`, and return the keys that are new."""
         keys, added = self.keys, []
-        for key, tokens in reversed(prefix.weighted_keys()):
+        for key, tokens in reversed(prefix.weighted_keys(with_tails)):
             if keys.pop(key, None) is None:
                 added.append(key)
                 self.num_tokens += tokens
             keys[key] = tokens
         self._evict(max_tokens or math.inf)
         return added
+
+    def count_matching(self, prefix: PrefixKeys) -> int:
+        """Return the tokens up to the last checkpoint that this rank has."""
+        return _CHECKPOINTS[_find_depth(prefix.checkpoints(prefix.readable_tokens), self)]
 
     def discard(self, keys: Sequence[int]) -> None:
         for key in keys:

@@ -83,11 +83,10 @@ class RankLoad:
         """Return True if the rank reads the KV pool of one of `nodes`."""
         return self.pool_node in nodes
 
-    def cache_prefix(self, prefix: PrefixKeys) -> list[int]:
+    def cache_prefix(self, prefix: PrefixKeys, with_tails: bool = True) -> list[int]:
         """Record that the rank caches a request's tokens, and return the keys that are new."""
-        if self.capacity is None or self.capacity.offloads_kv_cache:
-            return self.prefixes.add(prefix, None)
-        return self.prefixes.add(prefix, self.capacity.kv_cache_tokens)
+        max_tokens = None if self.capacity is None or self.capacity.offloads_kv_cache else self.capacity.kv_cache_tokens
+        return self.prefixes.add(prefix, max_tokens, with_tails)
 
     def update_lora_counts(self, lora_id: int, requests: int, decoding: int, backlog: int) -> None:
         """Add to an adapter's counts. An adapter keeps its slot until its last running request finishes."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import os
 import sys
 import time
@@ -157,8 +158,8 @@ class ControlLoop:
             while not self.exit.done():
                 poll()
                 deadline = None if self.controller is None else self.controller.next_deadline()
-                delay = CHECK_INTERVAL_S if deadline is None else deadline - time.monotonic()
-                await self._sleep(delay := min(CHECK_INTERVAL_S, max(0.0, delay)))
+                self._wake_at = min(time.monotonic() + CHECK_INTERVAL_S, math.inf if deadline is None else deadline)
+                await self._sleep(delay := max(self._wake_at - time.monotonic(), 0.0))
                 now = time.monotonic()  # read once, so that a stall below cannot make a rank miss its deadline
                 if (stalled_s := stall_detector.measure_stall(now, delay)) > 0.0:
                     self.dispatch(p.Stalled(stalled_s), now)
@@ -172,7 +173,6 @@ class ControlLoop:
     async def _sleep(self, seconds: float) -> None:
         """Return early after an event that has led to an action or to an earlier deadline."""
         self._wake.clear()
-        self._wake_at = time.monotonic() + seconds
         waker: asyncio.Future[Any] = asyncio.ensure_future(self._wake.wait())
         await asyncio.wait({waker, self.exit}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         waker.cancel()
