@@ -8,9 +8,6 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Final
 
-MANUAL_URL: Final = "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main"
-"""For messages that name a page. An installed wheel has no `docs/`."""
-
 NETWORK_DOWN_ERRNOS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
 """Socket errors that occur while the network is not up yet."""
 
@@ -91,7 +88,7 @@ class ControlClosed(ElasticError):
 def missing_engine_error(error: ImportError) -> ConfigError:
     return ConfigError(
         f"vLLM or torch cannot be imported ({error}). Install the daemon with its extra [cpu], or [cuda] for NVIDIA "
-        f"GPUs: see {MANUAL_URL}/docs/compatibility.md#software"
+        f"GPUs: see docs/reference/compatibility.md#software"
     )
 
 
@@ -130,7 +127,7 @@ def explain_import_errors() -> Iterator[None]:
             raise missing_engine_error(cause) from error
         raise (ConfigError if isinstance(error, ImportError) else StartError)(
             f"the package {package} cannot be imported ({describe_exception(cause)}). Reinstall it in a version and "
-            f"build that fit the other packages: see {MANUAL_URL}/docs/compatibility.md#software"
+            f"build that fit the other packages: see docs/reference/compatibility.md#software"
         ) from error
 
 

@@ -1,4 +1,4 @@
-"""Generate docs/cli.md from the argument parsers of elastic-daemon and elastic-watchdog."""
+"""Generate docs/reference/cli.md from the argument parsers of elastic-daemon and elastic-watchdog."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from elastic_daemon.settings.schema import default_runtime_dir  # noqa: E402
 from scripts.generated_page import MAX_LINE_LENGTH, page, paragraph, table, write_or_check  # noqa: E402
 from watchdog.cli import make_parser as watchdog_parser  # noqa: E402
 
-TARGET = ROOT / "docs" / "cli.md"
+TARGET = ROOT / "docs" / "reference" / "cli.md"
 
 INTRO = """
 # Command line
@@ -37,13 +37,13 @@ Output is colored only on a terminal, and not if `NO_COLOR` is set.
 
 ## Common options
 
-Client commands look for your own daemon in its default [runtime directory](api.md#runtime-directory), then (except for
-`drill`) for the system service in `/run/elastic-daemon`. While your directory has a `daemon.lock` or `http.sock` from a
-starting or killed daemon, they do not fall back, and exit with status 3. With `--url`, they send `$ELASTIC_API_KEY`, or
+Client commands look for your own daemon in its default [runtime directory](../api.md#runtime-directory), then (except
+for `drill`) for the system service, if it is installed. While your directory has a `daemon.lock` or `http.sock` from a
+starting or killed daemon, they do not fall back. With `--url`, they send `$ELASTIC_API_KEY`, or
 `$ELASTIC_ADMIN_KEY` for operations. `serve` and `config` have a flag for each [setting](configuration.md#settings).
 
 A flag and its value are two arguments, or joined by `=`. One argument such as `"--api-key KEY"` exits with
-[status 2](operations.md#exit-statuses), also in a file or variable, and the message omits the value.
+[status 2](../operations.md#exit-statuses), also in a file or variable, and the message omits the value.
 """
 
 SETTING_FLAGS = frozenset(info.flag for info in all_settings() if info.flag)
@@ -103,7 +103,7 @@ def _command(parser: argparse.ArgumentParser, common: Mapping[Option, object]) -
 
 
 def _options(parser: argparse.ArgumentParser) -> Iterator[Option]:
-    """Yield the arguments of a command, except for settings, which docs/configuration.md lists."""
+    """Yield the arguments of a command, except for settings, which docs/reference/configuration.md lists."""
     has_settings = {_flag(action) for action in parser._actions} >= SETTING_FLAGS
     for action in _arguments(parser):
         if isinstance(action, argparse._SubParsersAction):

@@ -1,4 +1,4 @@
-"""Generate docs/configuration.md from the daemon's settings and its table of vLLM environment variables."""
+"""Generate docs/reference/configuration.md from the daemon's settings and its table of vLLM environment variables."""
 
 import sys
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from elastic_daemon.settings.environment import (
 from elastic_daemon.settings.reference import all_settings
 from scripts.generated_page import page, table, write_or_check
 
-TARGET = ROOT / "docs" / "configuration.md"
+TARGET = ROOT / "docs" / "reference" / "configuration.md"
 
 INTRO = """
 # Configuration
@@ -75,8 +75,9 @@ bare flag, `false` its `no-` form, an array several values, and a table JSON. A 
 
 **vLLM's YAML file** (`.yaml` or `.yml`) works instead of TOML. Keys that match a setting are settings, and all others
 go to vLLM. To use both files, set `config="FILE.yaml"` under `[vllm]`. The YAML file then holds only vLLM's flags, has
-the lowest precedence, and cannot configure multi-node. [Multi-node](hosts.md) flags such as `headless` work everywhere
-else, including `engine_flags`. Changing them needs a stop and start, even if the command line overrides them.
+the lowest precedence, and cannot configure multi-node. [Multi-node](../hosts.md) flags such as `headless` work
+everywhere else, including `engine_flags`. Changing them needs a stop and start, even if the command line overrides
+them.
 
 **An empty variable** counts as unset, except for keys and TLS, where it is an error. `ELASTIC_API_KEY` is
 comma-separated, and other lists are split like a command line.
@@ -86,8 +87,8 @@ comma-separated, and other lists are split like a command line.
 | variable | meaning |
 |---|---|
 | `ELASTIC_CACERT`, `ELASTIC_CERT`, `ELASTIC_CERT_KEY` | defaults of the [client TLS options](cli.md#common-options) |
-| `CUDA_VISIBLE_DEVICES` | [the GPUs](gpu.md#gpu-selection) that the daemon may use |
-| `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID` | set by [systemd](deploy.md#systemd-notifications) |
+| `CUDA_VISIBLE_DEVICES` | [the GPUs](../gpu.md#gpu-selection) that the daemon may use |
+| `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID` | set by [systemd](../deploy.md#systemd-notifications) |
 | `ELASTIC_FAULT_TRANSFER`, `ELASTIC_FAULT_LINKS`, `ELASTIC_FAULT_HANG`, `ELASTIC_FAULT_CORRUPT` | fault injection \
 for tests: see `elastic_daemon/rank/fault_injection.py` |
 | `VLLM_HOST_IP`, `GLOO_SOCKET_IFNAME`, `NCCL_SOCKET_IFNAME`, `VLLM_ALLOW_INSECURE_SERIALIZATION` | always overridden \

@@ -1,4 +1,4 @@
-"""Validate the commands of docs/compatibility.md with vLLM's CUDA build and each model's real config, without a GPU.
+"""Validate the published commands with vLLM's CUDA build and each model's real config, without a GPU.
 
     make test-cuda-build STAGES=configure
     .venv/cuda-build/bin/python scripts/configure_published.py [MODEL ...]

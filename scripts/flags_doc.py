@@ -1,4 +1,4 @@
-"""Generate docs/flags.md from the daemon's tables of vLLM flags, and from the flags that tests use."""
+"""Generate docs/reference/flags.md from the daemon's tables of vLLM flags, and from the flags that tests use."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from elastic_daemon.settings.vllm_flags import (
 )
 from scripts.generated_page import page, paragraph, table, write_or_check
 
-TARGET = ROOT / "docs" / "flags.md"
+TARGET = ROOT / "docs" / "reference" / "flags.md"
 
 DAEMON_TEST_DIRS = ("tests/e2e", "tests/chaos")
 EXCLUDED_TESTS = {
@@ -54,8 +54,8 @@ elastic-daemon serve ./model --data-parallel-size 4 --max-model-len 8192 --max-n
 Every flag that is not the daemon's own goes to vLLM. `--enable-expert-parallel`, `--enable-eplb`, `--enable-elastic-ep`
 and `--enable-fault-tolerance` ask for what the daemon always does. It recovers by itself, so it does not serve vLLM's
 routes under `/fault_tolerance`. `--elastic-ep-max-dp-size` is `--max-ranks`, and `--data-parallel-backend ray` uses
-[your Ray cluster](hosts.md#ray), if you have one. `--device-ids` selects real GPUs, as `CUDA_VISIBLE_DEVICES` does.
-[Multi-node flags](hosts.md#keep-your-vllm-commands) work too, except in a YAML file that `engine_flags` names.
+[your Ray cluster](../hosts.md#ray), if you have one. `--device-ids` selects real GPUs, as `CUDA_VISIBLE_DEVICES` does.
+[Multi-node flags](../hosts.md#keep-your-vllm-commands) work too, except in a YAML file that `engine_flags` names.
 
 An unsupported flag, or an invalid parser, plugin or chat template, ends the daemon with exit status 2 and the reason
 before anything is loaded. As in vLLM, `--help=all` lists all flags and `--help=WORD` searches them. This page omits the

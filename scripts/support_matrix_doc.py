@@ -1,4 +1,4 @@
-"""Generate docs/support-matrix.md from scripts/support_matrix.toml."""
+"""Generate docs/reference/support-matrix.md from scripts/support_matrix.toml."""
 
 import sys
 import tomllib
@@ -12,7 +12,7 @@ sys.path.insert(0, str(ROOT))
 from scripts.generated_page import page, paragraph, table, write_or_check  # noqa: E402
 
 SOURCE = ROOT / "scripts" / "support_matrix.toml"
-TARGET = ROOT / "docs" / "support-matrix.md"
+TARGET = ROOT / "docs" / "reference" / "support-matrix.md"
 
 STATUSES = ("supported", "experimental", "refused")
 """What the daemon does on GPUs, from least to most restricted."""
@@ -68,7 +68,7 @@ SECTIONS = {
         "Weight formats",
         """The comparison reloads half of a rank's experts on an H200 and expects stock vLLM's tokens and logprobs (only
         approximately for dynamic per-tensor FP8). It uses Triton or Marlin kernels; INT4, AWQ, NVFP4 and MXFP4 also
-        pass with Humming. See [Quantization](gpu.md#quantization).""",
+        pass with Humming. See [Quantization](../gpu.md#quantization).""",
     ),
     "gpu_paths": (
         "GPU code paths",

@@ -11,7 +11,7 @@
 # Each stage runs on two stacks, or on those in STACKS:
 #
 #   pinned      .venv's Python, and the torch that vLLM pins
-#   oldest      Python 3.12 and torch 2.11, with the daemon installed on top as docs/compatibility.md describes
+#   oldest      Python 3.12 and torch 2.11, with the daemon installed on top as docs/reference/compatibility.md describes
 #
 # The first run installs 9 GB for each into .venv/cuda-build. Later runs reuse it until a lock file changes.
 set -euo pipefail

@@ -35,7 +35,8 @@ class RecoveryHistory:
         """Add a recovery that ended at the Unix time `ended_at`, with `active` ranks and without the `lost` ones."""
         ended = datetime.fromtimestamp(ended_at, UTC).isoformat(timespec="milliseconds")
         tokens = Counter(dict.fromkeys(MOVED_TOKEN_LABELS, 0))
-        self._rows.append(row := {**recovery_to_json(report), "tokens": tokens, "active": active, "ended": ended})
+        row = {**recovery_to_json(report), "tokens": tokens, "active": active, "ended": ended}
+        self._rows.append(row := row | {"fault": report.has_fault})
         oldest = self._rows[0]["epoch"]
         self._row_by_incarnation = {key: old for key, old in self._row_by_incarnation.items() if old["epoch"] >= oldest}
         for incarnation in lost:
@@ -61,10 +62,12 @@ class RecoveryHistory:
 
     @property
     def latest(self) -> dict[str, dict[str, Any]]:
-        """The `last_recovery`, `last_shrink` and `last_grow` fields of `/health`, as far as they exist."""
+        """The `last_recovery`, `last_shrink`, `last_grow` and `last_fault` of `/health`, as far as they exist."""
         latest = {}
         for row in self._rows:
-            report = {name: value for name, value in row.items() if name not in ("active", "ended")}
+            report = {name: value for name, value in row.items() if name not in ("active", "ended", "fault")}
+            if row.get("fault"):
+                latest["last_fault"] = report | {"ended": row["ended"]}
             latest["last_recovery"] = report
             if row["kind"] in (RecoveryKind.SHRINK, RecoveryKind.GROW):
                 latest[f"last_{row['kind']}"] = report

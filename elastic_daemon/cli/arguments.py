@@ -21,7 +21,6 @@ from elastic_daemon.cli.client_arguments import (
     parse_seconds,
 )
 from elastic_daemon.cli.plan.arguments import add_plan_command
-from elastic_daemon.errors import MANUAL_URL
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.settings.reference import SettingInfo, all_settings
 from elastic_daemon.settings.resolve import to_flag
@@ -31,7 +30,7 @@ from watchdog.system.completion import add_completion_command
 from watchdog.system.runtime_dir import default_runtime_dir
 from watchdog.system.text_files import expand_user_path
 
-SERVE_EXAMPLES = f"""\
+SERVE_EXAMPLES = """\
 examples:
   elastic-daemon serve                                   the bundled tiny MoE on four CPU ranks
   elastic-daemon serve --data-parallel-size 5 --survive-losses 3
@@ -39,7 +38,7 @@ examples:
   elastic-daemon serve --autoscale on --autoscale-min-ranks 2 --max-ranks 6
   elastic-daemon serve --config elastic-daemon.toml      precedence: flags, $ELASTIC_*, file
 All other flags go to vLLM, except those in
-{MANUAL_URL}/docs/flags.md
+docs/reference/flags.md
 exit status: 0 stopped on request; 1 unexpected error; 2 invalid flag, variable, file or model; 3 startup failed;
 4 the front end keeps crashing
 """
@@ -73,19 +72,19 @@ examples:
 exit status: 0 it can join; 1 the group is unreachable; 2 it cannot join
 """
 
-AGENT_EXAMPLES = f"""\
+AGENT_EXAMPLES = """\
 examples:
   elastic-daemon agent 10.0.0.1:7700 --hosts-key hosts.pem --ranks 2
 The head node runs `elastic-daemon serve --hosts-listen 10.0.0.1:7700 --hosts-key hosts.pem`.
-See {MANUAL_URL}/docs/hosts.md
+See docs/hosts.md
 exit status: 0 stopped on request; 1 unexpected error; 2 invalid arguments or join rejected; 3 startup failed
 """
 
-GATEWAY_EXAMPLES = f"""\
+GATEWAY_EXAMPLES = """\
 examples:
   elastic-daemon gateway http://127.0.0.1:8000 --port 8080 --gateway-key gateway-key
   elastic-daemon gateway http://10.0.0.1:8000 http://10.0.0.2:8000 --host 0.0.0.0 --gateway-key gateway-key
-Each daemon needs the same --gateway-key. See {MANUAL_URL}/docs/gateway.md
+Each daemon needs the same --gateway-key. See docs/gateway.md
 exit status: 0 stopped on request; 2 invalid arguments; 3 startup failed
 """
 
@@ -249,6 +248,7 @@ def _add_gateway_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add("urls", nargs="*", metavar="URL", help="a daemon, or a name with one address for each of several")
     upstreams_help = "more daemons, one `URL [weight=N]` on each line; a reload reads it again"
     add("--upstreams", type=expand_user_path, metavar="FILE", help=upstreams_help)
+    add("--check", action="store_true", help="only check the URLs and the --upstreams file")
     add("--gateway-key", type=expand_user_path, required=True, metavar="FILE", help="the same file as the daemons'")
     add("--host", default=Settings.model_fields["host"].default, help="address to listen on (default: %(default)s)")
     add("--port", type=partial(_parse_integer, 0, 65535), default=8080, metavar="N", help="(default: %(default)s)")

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import httpx
 
+from elastic_daemon.cli.client_arguments import SERVICE_CONFIG, SERVICE_RUNTIME_DIR
 from elastic_daemon.errors import ConfigError, DaemonRefused, DaemonUnreachable
 from elastic_daemon.node.runtime.directory import http_socket_path
 from elastic_daemon.node.runtime.files import LOCK_FILE
@@ -24,9 +25,6 @@ from watchdog.system.terminal import print_error
 PEM_CERTIFICATE, PEM_PRIVATE_KEY = b"-----BEGIN CERTIFICATE-----", b"PRIVATE KEY-----"
 
 REQUEST_TIMEOUT_S = 10.0
-
-SERVICE_RUNTIME_DIR = Path("/run/elastic-daemon")
-"""Must match systemd/elastic-daemon.service."""
 
 
 class _TlsFile(NamedTuple):
@@ -130,12 +128,12 @@ def _is_listening(runtime_dir: Path) -> bool:
 def find_runtime_dir(*, mutating: bool) -> tuple[Path, Path | None]:
     """Return the runtime directory of the user's own daemon, or else that of the system service.
 
-    If neither is running, return the user's directory and, as the second item, the service's.
+    If neither is running or installed, return the user's directory and, as the second item, the service's.
     """
     own, service = default_runtime_dir(), SERVICE_RUNTIME_DIR
     if own == service:
         return own, None
-    if not _is_listening(service):
+    if not (_is_listening(service) or os.path.exists(SERVICE_CONFIG)):
         return own, None if _is_listening(own) else service
     # A command meant for a daemon that has crashed or is still starting must not reach another daemon.
     if not (os.path.lexists(own / LOCK_FILE) or os.path.lexists(http_socket_path(own))):
@@ -192,6 +190,10 @@ class DaemonEndpoint:
         return self.url or http_socket_path(self.runtime_dir)
 
     @property
+    def is_listening(self) -> bool:
+        return _is_listening(self.runtime_dir)
+
+    @property
     def base_url(self) -> str:
         return (self.url or "http://daemon").rstrip("/")
 
@@ -210,6 +212,9 @@ class DaemonEndpoint:
         """Return the error for a failed request, with a hint. A `mutating` request may still have taken effect."""
         reason = str(error).rstrip(".") or type(error).__name__
         hint = "start one with `elastic-daemon serve`"
+        if self.url is None and self.runtime_dir == SERVICE_RUNTIME_DIR:
+            is_hidden = self.runtime_dir.is_dir() and not os.access(self.runtime_dir, os.X_OK)
+            hint = "retry as root" if is_hidden else "see `systemctl status elastic-daemon.service`"
         if "CERTIFICATE_VERIFY_FAILED" in reason:
             hint = "pass its CA with --cacert, and use a host name from its certificate in --url"
         elif self.base_url.startswith("https:") and _is_closed_by_server(error):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import math
 import re
+from pathlib import Path
 from typing import Any, Final
 
 from elastic_daemon import __version__
@@ -18,6 +19,10 @@ from watchdog.system.text_files import expand_user_path
 CLIENT_COMMANDS: Final = frozenset({
     "status", "events", "bundle", "scale", "drain", "exclude", "release", "automation", "autoscale", "reload",
 })  # fmt: skip
+
+SERVICE_RUNTIME_DIR, SERVICE_STATE_DIR = Path("/run/elastic-daemon"), Path("/var/lib/elastic-daemon")
+SERVICE_CONFIG: Final = Path("/etc/elastic-daemon/elastic-daemon.toml")
+"""These must match systemd/elastic-daemon.service."""
 
 Subparsers = argparse._SubParsersAction  # argparse has no public name for this type
 
@@ -140,7 +145,9 @@ def add_client_commands(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add = bundle.add_argument
     add("--output", "-o", type=expand_user_path, required=True, metavar="FILE", help="a .tar.gz or .zip file to write")
     add_connection_arguments(bundle)
-    add("--state-dir", type=expand_user_path, metavar="DIR", help="that of a daemon that is down, if it was given one")
+    for command in (status, events, bundle):
+        state_help = "that of a daemon that is down, if it was given one"
+        command.add_argument("--state-dir", type=expand_user_path, metavar="DIR", help=state_help)
 
 
 def add_command(

@@ -229,7 +229,7 @@ class Controller:
         self.planned.advance()  # a check that no rank can run has ended at once
         if core.phase is Phase.SERVING:
             self.respread.schedule_respread()
-        if core.phase in STEPPING_PHASES:
+        if core.phase in (*STEPPING_PHASES, Phase.UNAVAILABLE):
             self.reporter.publish_if_changed()
         self.autoscaler.advance()
         self.replacer.advance(self._is_settled)

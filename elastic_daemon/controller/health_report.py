@@ -30,7 +30,7 @@ class WatchdogView:
 
 @dataclass(frozen=True)
 class BuildView:
-    """What serves. `engine_version` is that of the front end, and so equals `version`. "" is not yet known."""
+    """The versions of the code and the weights. A field is empty until it is known."""
 
     version: str = __version__
     engine_version: str = ""
@@ -61,6 +61,7 @@ class HealthView:
     needs_restart: tuple[str, ...] = ()  # changed settings that the last reload could not apply
     warnings: tuple[str, ...] = ()  # how the served model or adapters differ from what the operator may expect
     relayed: int = 0  # the part of `in_flight` that gateways would save
+    last_exit: Mapping[str, Any] | None = None  # of the previous daemon
 
     @property
     def _snapshot(self) -> HealthSnapshot:
@@ -110,6 +111,8 @@ class HealthView:
             "autoscale": asdict(snapshot.autoscale) if snapshot.autoscale else None,
             "watchdog": asdict(self.watchdog),
             **{key: self._report_json(key) for key in ("last_recovery", "last_shrink", "last_grow")},
+            "last_fault": self.previous_reports.get("last_fault"),
+            "last_exit": self.last_exit,
         }
 
     def _report_json(self, key: str) -> Any:

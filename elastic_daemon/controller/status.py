@@ -8,7 +8,7 @@ from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts.holdings import ExpertTracker
 from elastic_daemon.controller.frontend import FrontendLifecycle
 from elastic_daemon.controller.health_report import PlacementView
-from elastic_daemon.controller.membership import SERVING_STATES, RankState, Status
+from elastic_daemon.controller.membership import MEMBER_STATES, SERVING_STATES, RankState, Status
 from elastic_daemon.controller.placement import survivable_losses
 from elastic_daemon.controller.protocol import HealthSnapshot, MembershipSnapshot, Publish, RankHealth, RecoveryKind
 from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
@@ -25,7 +25,7 @@ class StatusReporter:
     _suspects: SuspectTracker
     _capacity: CapacityManager
     _coordinator: RecoveryCoordinator
-    _published_status: Status | None = None
+    _published: tuple[Status, bool] | None = None
     has_served: bool = False  # the endpoint has served at some time
     runtime_dir_error: str | None = None  # set if clients cannot reach the daemon at the usual path
 
@@ -128,7 +128,7 @@ class StatusReporter:
     def publish(self) -> None:
         """Send the current membership to the front end."""
         core, recovery = self._core, self._coordinator.recovery
-        status = self._published_status = self.status
+        status, is_starting = self._published = self.status, self._is_starting
         self.has_served = self.has_served or status in (Status.OK, Status.DEGRADED)
         draining = tuple(record.identity for record in core.ranks.in_states(RankState.DRAINING))
         is_stopping = core.admission_closed and core.phase is not Phase.EXITED
@@ -148,8 +148,17 @@ class StatusReporter:
             cache_generation=core.cache_generation,
             distrusted_since=core.distrusted_since,
             weights=core.weights.target_digest,
+            is_starting=is_starting,
         )
         core.emit(Publish(membership))
+
+    @property
+    def _is_starting(self) -> bool:
+        core = self._core
+        if core.phase is not Phase.UNAVAILABLE:
+            return self.status is Status.STARTING
+        coming = core.ranks.ids_in(*MEMBER_STATES, RankState.STANDBY, RankState.STARTING)
+        return core.policy.can_hold_experts(sum(self._capacity.restart_backoff.last_error(r) is None for r in coming))
 
     @property
     def _drain_grace_s(self) -> float:
@@ -164,5 +173,5 @@ class StatusReporter:
 
     def publish_if_changed(self) -> None:
         """Publish a status that has changed without a group change, for example because the target has."""
-        if self._published_status is not self.status:
+        if self._published != (self.status, self._is_starting):
             self.publish()

@@ -263,7 +263,7 @@ class ApiServer:
         if self._draining.is_set() or self.stopping:
             return ServerState.STOPPING
         membership = self._client.membership
-        is_recovering = membership.hold and self._has_served and not membership.is_unavailable
+        is_recovering = membership.hold and self._has_served and membership.status != "unavailable"
         return ServerState.READY if membership.serving or is_recovering else ServerState.UNAVAILABLE
 
     def _get_status(self, state: ServerState) -> ServerStatus:
@@ -277,6 +277,8 @@ class ApiServer:
             weights=membership.weights,
             corruption=(membership.cache_generation, membership.distrusted_since),
             sent_at=time.time(),
+            health=membership.status,
+            is_starting=membership.is_starting,
             has_room=not self._client.load.is_saturated and self._gates.rejection_reason() is None,
             stalled_s=self._client.stalled_s,
             max_body_bytes=self._size_limits.max_body_bytes,

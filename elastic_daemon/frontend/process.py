@@ -306,6 +306,7 @@ class Frontend:
                     restarted=len(migration.restarted),
                     lost=self._num_lost,
                     delivered=self._client.num_delivered_tokens,
+                    paused_s=result.paused_s,
                 )
             )
             self._num_lost = 0

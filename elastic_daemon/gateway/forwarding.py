@@ -1,30 +1,26 @@
 """The ASGI application that reads a client's request, and has a daemon serve it."""
 
 import asyncio
-import json
 import time
 from collections.abc import Callable
+from functools import partial
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 from starlette.requests import ClientDisconnect
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.types import Message, Receive, Scope, Send
 
 from elastic_daemon.api.access_log import LOG_FIELDS
 from elastic_daemon.api.body_budget import SMALL_BODY_BYTES, BodyBudget
 from elastic_daemon.api.error_responses import RejectedError, bad_request, unavailable
-from elastic_daemon.api.paths import (
-    ADAPTER_PATHS,
-    SAFE_METHODS,
-    is_control_path,
-    is_mutating_request,
-)
+from elastic_daemon.api.paths import SAFE_METHODS, is_control_path, is_mutating_request
 from elastic_daemon.api.route_policy import ErrorFormat, RoutePolicy, get_route_policy
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.gateway.decisions.protocol import Demand, Kind
 from elastic_daemon.gateway.demand import Conversations, read_fields, read_name
 from elastic_daemon.gateway.exchange import Exchange, Exchanges, Outgoing
+from elastic_daemon.gateway.fleet_routes import Answer, merge_models, report_health
 from elastic_daemon.gateway.headers import make_upstream_headers
 from elastic_daemon.gateway.keys import KnownKeys, digest_credentials
 from elastic_daemon.gateway.memory import REQUEST_BYTES, Retention, divide_memory
@@ -48,7 +44,7 @@ class Forwarding:
         self.exchanges = Exchanges(config, metrics, Retention(running))
         self.uploads = BodyBudget(uploads, copies=1)
         self.root_path: str | None = None
-        self.in_flight = 0
+        self.in_flight, self._has_own_probes = 0, config.has_own_probes
         self._metrics, self._keys, self._conversations = metrics, KnownKeys(self.stranger_bytes), Conversations()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -63,7 +59,7 @@ class Forwarding:
                 async with self._keys.admit_stranger() as on_checked:
                     await self._serve(policy, credentials, scope, receive, send, on_checked)
         except RejectedError as error:
-            self._metrics.count("requests_refused_total")
+            self._metrics.count("requests_refused_total", amount=error.response.status_code >= 500)
             cycle = scope["state"][CYCLE]
             if cycle.response_started:  # a stream that waited
                 cycle.disconnected = True
@@ -85,20 +81,25 @@ class Forwarding:
     ) -> None:
         started_at, memory = time.monotonic(), self.exchanges.memory
         headers = dict(scope["headers"])
-        if scope["path"] in ADAPTER_PATHS and len(self.exchanges.dispatcher.daemons) > 1:
-            # No gateway could change all of them or none, and a name would then mean different weights.
+        method, path, daemons = scope["method"], scope["path"], self.exchanges.dispatcher.daemons
+        if is_mutating_request(method, path) and len(daemons) > 1:  # no gateway could change all of them or none
             raise RejectedError(bad_request("this gateway has several daemons: send the change to each of them"))
+        if path == "/health" and method in SAFE_METHODS and self._has_own_probes:
+            health = await report_health(self.exchanges, partial(self._fetch, scope, b"/health"))
+            return await health(scope, receive, send)
         if _may_upload_much(headers) and not self._is_trusted(credentials):
             check = await self._check_key(credentials, scope)
             if check.status_code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.SERVICE_UNAVAILABLE):
                 return await check(scope, receive, send)
             on_checked()
-        if policy.is_known and scope["path"].endswith(MODELS_PATH) and (merged := await self._merge_models(scope)):
-            return await merged(scope, receive, send)
+        if policy.is_known and path.endswith(MODELS_PATH):
+            merged = await merge_models(self.exchanges, partial(self._fetch, scope, _get_target(scope)))
+            if merged is not None:
+                return await merged(scope, receive, send)
         with self.uploads.open(receive) as body:
             await body.read()
             required = REQUEST_BYTES + (0 if body.is_counted else body.size)
-            outgoing = Outgoing(scope["method"], _get_target(scope), make_upstream_headers(scope), body.take())
+            outgoing = Outgoing(method, _get_target(scope), make_upstream_headers(scope), body.take())
             demand = self._read_demand(policy, scope, headers, outgoing)
             if not memory.require(required):
                 raise RejectedError(unavailable("the gateway has no memory for another request (see --max-memory)"))
@@ -122,7 +123,7 @@ class Forwarding:
     async def _check_key(self, credentials: bytes, scope: Scope) -> Response:
         try:
             async with asyncio.timeout(KEY_CHECK_TIMEOUT_S):
-                check = await self._fetch(scope, KEY_CHECK_PATH, Demand(Kind.QUERY))
+                check, _ = await self._fetch(scope, KEY_CHECK_PATH, Demand(Kind.QUERY))
         except TimeoutError:
             return unavailable(f"no daemon could check the request's key for {KEY_CHECK_TIMEOUT_S:g} s")
         self._keys.on_response(credentials, check.status_code)
@@ -162,7 +163,7 @@ class Forwarding:
                 self._metrics.observe("upstream_first_byte_seconds", url, exchange.first_data_at - started_at)
                 self._metrics.observe("upstream_request_seconds", url, time.monotonic() - started_at)
 
-    async def _fetch(self, scope: Scope, target: bytes, demand: Demand) -> Response:
+    async def _fetch(self, scope: Scope, target: bytes, demand: Demand) -> Answer:
         """GET a route with the client's headers, for the gateway's own use. Raise ClientDisconnect."""
         messages: list[Message] = []
 
@@ -170,27 +171,13 @@ class Forwarding:
             messages.append(message)
 
         reply = Reply(cycle := scope["state"][CYCLE], collect, ErrorFormat.OPENAI)
-        await Exchange(self.exchanges, demand, Outgoing("GET", target, make_upstream_headers(scope)), reply).run()
+        exchange = Exchange(self.exchanges, demand, Outgoing("GET", target, make_upstream_headers(scope)), reply)
+        await exchange.run()
         if cycle.disconnected:
             raise ClientDisconnect
         response = Response(b"".join(message["body"] for message in messages[1:]), messages[0]["status"])
         response.raw_headers = list(messages[0]["headers"])
-        return response
-
-    async def _merge_models(self, scope: Scope) -> Response | None:
-        """Return the models of all daemons, or None if any of them has all."""
-        statuses = [one.status for one in self.exchanges.dispatcher.daemons.values() if one.status and one.weight]
-        if len({frozenset(status.models) for status in statuses}) < 2:
-            return None
-        models: dict[str, Any] = {}
-        for name in [name for status in statuses for name in status.models]:
-            if name not in models:
-                response = await self._fetch(scope, _get_target(scope), Demand(Kind.QUERY, name))
-                if response.status_code != HTTPStatus.OK:
-                    return response
-                for model in json.loads(bytes(response.body))["data"]:
-                    models.setdefault(model["id"], model)
-        return JSONResponse({"object": "list", "data": list(models.values())})
+        return Answer(response, exchange.daemon)
 
 
 def _may_upload_much(headers: dict[bytes, bytes]) -> bool:

@@ -10,6 +10,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.mmap_dict import MmapedDict
 
+from elastic_daemon.gateway.decisions.fleet import count_serving
 from elastic_daemon.gateway.decisions.model_names import ModelNames
 from elastic_daemon.gateway.decisions.protocol import Daemon, Loss, Move
 from watchdog.system.linux import memfd_create
@@ -47,10 +48,11 @@ class Metrics:
             MmapedDict(path).close()
         self._values: dict[Key, tuple[str, float]] = {}  # with the key as text
         self._file: MmapedDict
+        self.worker: int
 
     def claim(self, worker: int) -> None:
         """A worker that replaces another continues its counters, but not its gauges."""
-        self._file = MmapedDict(self._paths[worker])
+        self.worker, self._file = worker, MmapedDict(self._paths[worker])
         for text, value, _ in tuple(self._file.read_all_values()):
             self._values[key := tuple(json.loads(text))] = text, value
             if key[0] in GAUGES:
@@ -68,11 +70,16 @@ class Metrics:
         self.count(name, upstream, str(bisect_left(BUCKETS_S, seconds)))
         self.count(name, upstream, "sum", amount=seconds)
 
-    def collect(self, daemons: Collection[Daemon], names: ModelNames) -> Iterator[Metric]:
+    def read(self) -> Counter[Key]:
+        """Return the sums of all workers."""
         values = Counter[Key]()
         for path in self._paths:
             for text, value, *_ in MmapedDict.read_all_values_from_file(path):
                 values[tuple(json.loads(text))] += value
+        return values
+
+    def collect(self, daemons: Collection[Daemon], names: ModelNames) -> Iterator[Metric]:
+        values = self.read()
         for name, description in TOTALS.items():
             kind = GaugeMetricFamily if name in GAUGES else CounterMetricFamily
             yield kind(PREFIX + name, description, values[name,])
@@ -83,6 +90,10 @@ class Metrics:
             yield family
         yield from _describe_upstreams(daemons, values)
         yield from _count_versions(daemons, names)
+
+
+def sum_by_reason(values: Counter[Key], name: str) -> Counter[str]:
+    return Counter({reason.value: int(values[name, reason]) for reason in BY_REASON[name][1]})
 
 
 def _describe_upstreams(daemons: Collection[Daemon], values: Counter[Key]) -> Iterator[Metric]:
@@ -116,8 +127,12 @@ def _count_versions(daemons: Collection[Daemon], names: ModelNames) -> Iterator[
     statuses = [one.status for one in daemons if one.status is not None and one.is_ready and one.weight]
     versions = {(name, status.weights, adapter) for status in statuses for name, adapter in status.models.items()}
     models = dict.fromkeys(names.dropped, 0) | Counter(name for name, *_ in versions)
-    for kind, counts in (("model", models), ("adapter", names.adapter_versions)):
-        family = GaugeMetricFamily(f"{PREFIX}{kind}_versions", "Different weights under one name.", labels=["model"])
+    for metric, description, counts in (
+        ("model_versions", "Different weights under one name.", models),
+        ("adapter_versions", "Different weights under one name.", names.adapter_versions),
+        ("model_daemons", "Ready daemons with a weight that serve the model.", count_serving(daemons)),
+    ):
+        family = GaugeMetricFamily(PREFIX + metric, description, labels=["model"])
         for name, count in sorted(counts.items()):
             family.add_metric([name], count)
         yield family

@@ -12,6 +12,7 @@ import structlog
 import uvloop
 
 from elastic_daemon.gateway.config import GatewayConfig
+from elastic_daemon.gateway.events import GatewayEvents
 from elastic_daemon.gateway.metrics import Metrics
 from elastic_daemon.gateway.server import ABORT_TIMEOUT_S, GatewayServer
 from elastic_daemon.gateway.upstream_list import UpstreamList
@@ -43,7 +44,7 @@ def run_gateway(
     """Serve until one of `stop_signals`, and drain. Another one ends the requests at once."""
     signals = {*stop_signals, signal.SIGCHLD, signal.SIGHUP}
     signal.pthread_sigmask(signal.SIG_BLOCK, {*signals, DRAIN_SIGNAL, ABORT_SIGNAL})
-    serve = partial(_serve, config, upstreams, listeners, Metrics(workers))
+    serve = partial(_serve, config, upstreams, listeners, Metrics(workers), GatewayEvents())
     children = [LoopChild(f"gateway worker {n}", partial(serve, n), RESTART_POLICY, uvloop.run) for n in range(workers)]
 
     def is_stop_requested() -> bool:
@@ -77,10 +78,15 @@ def run_gateway(
 
 
 async def _serve(
-    config: GatewayConfig, upstreams: UpstreamList, listeners: Sequence[socket.socket], metrics: Metrics, index: int
+    config: GatewayConfig,
+    upstreams: UpstreamList,
+    listeners: Sequence[socket.socket],
+    metrics: Metrics,
+    events: GatewayEvents,
+    index: int,
 ) -> None:
     metrics.claim(index)
-    server, loop = GatewayServer(config, metrics, upstreams), asyncio.get_running_loop()
+    server, loop = GatewayServer(config, metrics, upstreams, events), asyncio.get_running_loop()
     loop.add_signal_handler(DRAIN_SIGNAL, server.drain)
     loop.add_signal_handler(ABORT_SIGNAL, server.abort)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {DRAIN_SIGNAL, ABORT_SIGNAL})

@@ -19,6 +19,7 @@ from elastic_daemon.api.server import EmbeddedServer, make_server_config
 from elastic_daemon.api.ssl_refresh import reload_certificate, watch_files
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.gateway.config import GatewayConfig
+from elastic_daemon.gateway.events import POLL_INTERVAL_S, GatewayEvents
 from elastic_daemon.gateway.forwarding import CYCLE, Forwarding
 from elastic_daemon.gateway.metrics import Metrics
 from elastic_daemon.gateway.own_routes import OwnRoutes
@@ -35,11 +36,11 @@ ABORT_TIMEOUT_S: Final = 2.0
 
 
 class GatewayServer:
-    def __init__(self, config: GatewayConfig, metrics: Metrics, upstreams: UpstreamList) -> None:
-        self._config, self._metrics, self._upstreams = config, metrics, upstreams
+    def __init__(self, config: GatewayConfig, metrics: Metrics, upstreams: UpstreamList, events: GatewayEvents) -> None:
+        self._config, self._metrics, self._upstreams, self._events = config, metrics, upstreams, events
         self._forwarding = Forwarding(config, metrics)
         self._exchanges = self._forwarding.exchanges
-        self._routes = OwnRoutes(self._forwarding, config, metrics, upstreams, self._refresh, TICK_S)
+        self._routes = OwnRoutes(self._forwarding, config, metrics, upstreams, events, self._refresh, TICK_S)
         self._listing_serial = -1
         self._default_edge, self._edge = parse_edge_flags(()), cast(Mapping[str, Any], None)
         self._app: ASGIApp
@@ -67,6 +68,8 @@ class GatewayServer:
             self._exchanges.upstreams.start(tasks)
             self._refresh()
             jobs = [tasks.create_task(self._tick())]
+            if self._metrics.worker == 0 and self._config.has_own_probes:
+                jobs.append(tasks.create_task(self._record_events()))
             if (tls := self._config.tls) is not None:
                 jobs.append(tasks.create_task(watch_files(tls.files, partial(self._renew_certificate, tls))))
             await self._server.serve(list(listeners))
@@ -92,6 +95,11 @@ class GatewayServer:
             self._exchanges.tick(dispatcher.now + min(time.monotonic() - before, 2 * TICK_S))
             connections = cast(set[BoundedHttpProtocol], self._server.server_state.connections)
             limit_unfinished_headers(connections, self._forwarding.stranger_bytes)
+
+    async def _record_events(self) -> None:
+        while True:
+            self._events.record_changes(self._exchanges.dispatcher.daemons.values(), self._metrics.read())
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _refresh(self) -> None:
         forwarding, dispatcher, metrics = self._forwarding, self._exchanges.dispatcher, self._metrics

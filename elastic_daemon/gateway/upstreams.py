@@ -27,12 +27,12 @@ RESOLVE_INTERVAL_S: Final = 1.0
 MAX_STATUS_BYTES: Final = 4 << 20  # it lists every adapter
 MAX_KEPT_ADAPTERS: Final = 200  # their digests must fit in a header
 
-NO_ANSWER: Final = "no answer"
+NO_ANSWER, STARTING = "no answer", "it is starting"
 HINTS: Final = {
     200: "it was started without --gateway-key",
     403: "it has another --gateway-key",
     404: "it is no daemon",
-    503: "it is starting or stopping, or its front end is",
+    503: "it has no front end",
 }
 
 
@@ -40,11 +40,12 @@ class _Poll:
     """Collects one response."""
 
     def __init__(self) -> None:
-        self.status, self.is_tunnel, self.body = 0, False, b""
+        self.status, self.is_tunnel, self.is_starting, self.body = 0, False, False, b""
         self.done = asyncio.Event()
 
     def on_head(self, status: int, headers: Headers) -> None:
         self.status, self.is_tunnel = status, (b"content-type", tunnel.CONTENT_TYPE.encode()) in headers
+        self.is_starting = tunnel.STARTING_HEADER.encode() in dict(headers)
 
     def on_data(self, data: bytes, is_complete: bool) -> None:
         self.body += data
@@ -93,7 +94,8 @@ class Upstream:
             return None, False, describe_error(error)
         if status is None:
             self.pool.close_idle()  # they lead to a supervisor, also once the front end is back
-            return None, True, HINTS.get(poll.status, f"{tunnel.STATUS_PATH} returned {poll.status}")
+            hint = HINTS.get(poll.status, f"{tunnel.STATUS_PATH} returned {poll.status}")
+            return None, True, STARTING if poll.is_starting else hint
         return status, True, None if status.state is ServerState.READY else f"it is {status.state.label}"
 
 
@@ -187,8 +189,8 @@ class Upstreams:
                 log.warning("upstream_not_ready", upstream=daemon.url, reason=problem)
             elif status is not None and problem != logged:
                 log.info("upstream_ready", upstream=daemon.url, weights=status.weights, models=list(status.models))
-            logged = problem
-            self._dispatcher.on_poll(daemon, number, status, is_reachable, is_silent=problem == NO_ANSWER)
+            logged = daemon.problem = problem
+            self._dispatcher.on_poll(daemon, number, status, is_reachable, problem == NO_ANSWER, problem == STARTING)
             self._on_change()
             await asyncio.sleep(URGENT_POLL_INTERVAL_S)
             if not self._dispatcher.held:

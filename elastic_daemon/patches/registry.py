@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from elastic_daemon.errors import MANUAL_URL, ConfigError
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches.catalog import CATALOG, Patch
 
 _installed: dict[tuple[int, str], tuple[Any, tuple[str, ...]]] = {}
@@ -127,7 +127,7 @@ def _require(patch: Patch, owner: object, name: str) -> None:
 def _missing(patch: Patch, target: str) -> ConfigError:
     return ConfigError(
         f"cannot apply patch {patch.id}: {target} does not exist in the installed library. "
-        f"Install the versions that the daemon pins; see {MANUAL_URL}/docs/patches.md"
+        f"Install the versions that the daemon pins; see docs/patches.md"
     )
 
 

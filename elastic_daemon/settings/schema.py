@@ -14,7 +14,7 @@ from typing import Any, Self, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, field_validator, model_validator
 
-from elastic_daemon.errors import MANUAL_URL, ConfigError
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag
 from elastic_daemon.settings.resolve import CONFIG_FLAG, table_to_flags, to_flag
 from elastic_daemon.settings.tls import TlsConfig
@@ -347,9 +347,7 @@ class Settings(BaseModel):
     @classmethod
     def _check_hosts_key(cls, value: Path | None, info: ValidationInfo) -> Path | None:
         if value is None and info.data.get("hosts_listen") is not None:
-            raise ValueError(
-                f"--hosts-listen requires this key, which authenticates joining nodes. See {MANUAL_URL}/docs/hosts.md"
-            )
+            raise ValueError("--hosts-listen requires this key, which authenticates joining nodes. See docs/hosts.md")
         return value
 
     @field_validator("ranks_per_host", "leader_lease", "evict_workers", "health_port")

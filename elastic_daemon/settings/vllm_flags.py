@@ -1,7 +1,8 @@
 """Tables of vLLM's flags: which are supported, ignored or rejected, and how many values each one takes.
 
-docs/flags.md is generated from these tables. Engine flags that are not listed pass through unchanged. Server flags are
-all listed, because the daemon has its own server. `vllm_compat/config/accept_or_refuse.py` applies the tables.
+docs/reference/flags.md is generated from these tables. Engine flags that are not listed pass through unchanged. Server
+flags are all listed, because the daemon has its own server. `vllm_compat/config/accept_or_refuse.py` applies the
+tables.
 
 The arity tables distinguish MODEL from a flag's value without importing vLLM, which takes many seconds.
 tests/contract/vllm_compat/config/test_vllm_arity.py checks them against vLLM's parser.
@@ -11,8 +12,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
-
-from elastic_daemon.errors import MANUAL_URL
 
 SECURITY_FLAGS = frozenset({"api_key", "ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "ssl_cert_reqs", "ssl_ciphers"})
 """Access control flags, which are never ignored: they also apply in `engine_flags`, and abbreviations are rejected."""
@@ -185,7 +184,7 @@ UNSUPPORTED_LOAD_FORMATS = {
 
 PARTLY_SUPPORTED_FLAGS = {
     "kv_transfer_config": "connectors that cannot roll back blocks after a fault, or that other servers share: "
-    f"{MANUAL_URL}/docs/features/kv-offloading.md",
+    "docs/features/kv-offloading.md",
     "kv_offloading_backend": "lmcache: it keeps blocks in another process",
     "aux_output_config": "enable_return_routed_experts: see the flag of that name",
     "offload_group_size": "above 0, except with a permanently single rank: steps would fetch the initial experts",

@@ -1,6 +1,6 @@
 """The supported versions of vLLM, torch and NCCL. The daemon depends on vLLM's internals, so it pins vLLM."""
 
-from elastic_daemon.errors import MANUAL_URL, ConfigError, explain_import_errors
+from elastic_daemon.errors import ConfigError, explain_import_errors
 from elastic_daemon.vllm_compat.nccl_library import get_nccl_version
 
 V0_32 = "0.32.0"
@@ -40,7 +40,7 @@ def _require(library: str, installed: str, minimum: tuple[int, int], feature: st
     if tuple(map(int, installed.split(".")[:2])) < minimum:
         raise ConfigError(
             f"{feature} needs {library} {minimum[0]}.{minimum[1]} or newer, but this environment has {installed}. "
-            f"See {MANUAL_URL}/docs/compatibility.md#keep-an-existing-torch"
+            f"See docs/reference/compatibility.md#keep-an-existing-torch"
         )
 
 
@@ -59,7 +59,7 @@ def check_version(device: str | None = None) -> None:
     if hip is not None:  # torch calls these GPUs `cuda` too, so nothing else would refuse them
         raise ConfigError(
             f"AMD GPUs are not supported, and this environment's torch is built for ROCm {hip}: the watchdog needs "
-            f"NVIDIA's driver to detect faults. See {MANUAL_URL}/docs/compatibility.md#software"
+            f"NVIDIA's driver to detect faults. See docs/reference/compatibility.md#software"
         )
     if base_version(installed) not in supported:
         condition = f" with --device {device}" if device else ""

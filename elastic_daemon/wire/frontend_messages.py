@@ -122,7 +122,8 @@ class Membership:
     cache_generation: int = 0
     distrusted_since: float = 0.0
     weights: str = ""
-    is_unavailable: bool = False  # too few ranks remain for a recovery
+    status: str = "ok"  # as in `/health`
+    is_starting: bool = False  # as in `MembershipSnapshot`
 
     @property
     def target_ranks(self) -> tuple[int, ...]:

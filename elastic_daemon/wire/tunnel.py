@@ -20,6 +20,8 @@ JOURNAL_BYTES_HEADER: Final = f"{HEADER_PREFIX}journal-bytes"
 WEIGHTS_HEADER: Final = f"{HEADER_PREFIX}weights"
 ADAPTER_HEADER: Final = f"{HEADER_PREFIX}adapter"
 """The digest of the adapter with which a request has begun. A poll lists those that the daemon should keep."""
+STARTING_HEADER: Final = f"{HEADER_PREFIX}starting"
+"""In the 503 with which a daemon answers a poll before it has a front end, as long as its start makes progress."""
 FORWARDED_FOR: Final = b"x-forwarded-for"
 """A gateway adds this last, with its client's address."""
 CONTENT_TYPE: Final = "application/vnd.elastic-daemon.tunnel.v1"
@@ -75,6 +77,8 @@ class ServerStatus(msgspec.Struct, frozen=True):
     loads_adapters: bool = False  # while it serves
     corruption: tuple[int, float] = (0, 0.0)  # the number of findings, and since when the last distrusts tokens
     sent_at: float = 0.0  # on the same clock
+    health: str = "ok"  # the status in `/health`
+    is_starting: bool = False  # it does not serve, but enough ranks are on their way
 
 
 _PROGRESS: Final = struct.Struct("!Bf?")

@@ -5,5 +5,4 @@ type: application
 version: 0.4.0
 appVersion: "0.4.0"
 kubeVersion: ">=1.27.0-0"
-home: https://github.com/elastic-ep-daemon/elastic-ep-daemon
 keywords: [vllm, inference, mixture-of-experts, gpu]

@@ -200,6 +200,8 @@ prometheusRule:
   # `all` covers every daemon that a Prometheus scrapes, so enable it only once. `own` covers this model, and needs
   # serviceMonitor. `auto` is `own` under an alias with serviceMonitor.
   scope: auto
+  # The address of your copy of docs/operations.md, for each alert's runbook_url.
+  runbookUrl: docs/operations.md
   labels: {}
 
 # For heads and workers.

@@ -9,7 +9,7 @@ from fastapi.responses import JSONResponse
 from starlette.routing import BaseRoute, Match, Route
 from starlette.types import Scope
 
-from elastic_daemon.api.dashboard.routes import add_dashboard_routes
+from elastic_daemon.api.dashboard.files import respond_with_file
 from elastic_daemon.api.error_responses import bad_request, error_response, not_found, unavailable
 from elastic_daemon.api.group_reports import PlacementCache, RecoveryHistory
 from elastic_daemon.api.no_source_reads import NoSourceLookupRoute
@@ -138,7 +138,15 @@ def make_control_app(plane: ControlPlane) -> FastAPI:
 
     app.include_router(make_operator_router(plane))
     app.include_router(make_adapter_router(plane))
-    add_dashboard_routes(app)
+
+    @app.api_route("/dashboard", methods=["GET", "HEAD"])
+    async def page(request: Request) -> Response:
+        return respond_with_file("/dashboard", request)
+
+    @app.api_route("/dashboard/{file}", methods=["GET", "HEAD"])
+    async def part(file: str, request: Request) -> Response:
+        """Return one of the dashboard's scripts, its style sheet or its icon."""
+        return respond_with_file(f"/dashboard/{file}", request)
 
     @app.api_route(
         "/{path:path}", include_in_schema=False, methods=["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"]

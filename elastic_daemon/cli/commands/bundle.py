@@ -20,15 +20,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from elastic_daemon import __version__
-from elastic_daemon.cli.client import SERVICE_RUNTIME_DIR, DaemonEndpoint, error_message
+from elastic_daemon.cli.client import DaemonEndpoint, error_message
+from elastic_daemon.cli.stored_history import find_sources, find_state_dirs
 from elastic_daemon.controller.health_report import iso_time
 from elastic_daemon.errors import ConfigError, DaemonUnreachable
-from elastic_daemon.node.runtime.history_files import HISTORY_PREFIX, STATE_DIR_LINK
+from elastic_daemon.node.runtime.history_files import HISTORY_PREFIX
 from elastic_daemon.node.runtime.state_files import BARRED_FILE_NAME, TARGET_FILE_NAME
 from elastic_daemon.settings.environment import admin_key_header
 from elastic_daemon.settings.reference import mask_settings
-from elastic_daemon.settings.sources import SettingsSources
-from watchdog.policy.state import STATE_FILE_NAME, default_state_dir, fallback_state_home
+from watchdog.policy.state import STATE_FILE_NAME
 from watchdog.status import STATUS_FILE_NAME
 from watchdog.system.terminal import escape_controls, print_error
 
@@ -42,8 +42,7 @@ ROUTES: Final = {
     "placement.json": "/placement",
 }
 STATE_PATTERNS: Final = (STATE_FILE_NAME, BARRED_FILE_NAME, TARGET_FILE_NAME, f"{HISTORY_PREFIX}*/*.json")
-SERVICE_STATE_DIR: Final = Path("/var/lib/elastic-daemon")
-"""Must match systemd/elastic-daemon.service."""
+SETTINGS_FILE: Final = "configured-settings.json"
 NVIDIA_SMI_TIMEOUT_S: Final = 20.0
 
 
@@ -67,10 +66,12 @@ class Bundle:
 def run_bundle(args: argparse.Namespace) -> int:
     endpoint, bundle = DaemonEndpoint.from_arguments(args), Bundle()
     bundle.add_json("versions.json", _describe_installation())
-    settings = _add_routes(bundle, endpoint).get("settings") or _add_configured_settings(bundle)
+    settings = _add_routes(bundle, endpoint).get("settings", {})
     if endpoint.url is None:  # else this machine's files may be another daemon's
         bundle.add_file(STATUS_FILE_NAME, endpoint.runtime_dir / STATUS_FILE_NAME)
-        _add_state(bundle, _find_state_dirs(args.state_dir, settings.get("state_dir"), endpoint))
+        _add_configured_settings(bundle, endpoint)
+        state_dir = args.state_dir or (Path(settings["state_dir"]) if settings.get("state_dir") else None)
+        _add_state(bundle, find_state_dirs(state_dir, endpoint))
         _add_nvidia_smi(bundle)
     bundle.add_json("missing.json", bundle.missing)
     try:
@@ -81,7 +82,7 @@ def run_bundle(args: argparse.Namespace) -> int:
     for name, reason in bundle.missing.items():
         print_error(f"elastic-daemon: without {name}: {reason}")
     print(escape_controls(f"wrote {len(bundle.files)} files to {args.output}"))
-    return 0
+    return int(SETTINGS_FILE in bundle.missing)
 
 
 def _describe_installation() -> dict[str, Any]:
@@ -111,27 +112,12 @@ def _add_routes(bundle: Bundle, endpoint: DaemonEndpoint) -> Mapping[str, Any]:
     return bodies.get("/diagnostics", {})
 
 
-def _add_configured_settings(bundle: Bundle) -> Mapping[str, Any]:
-    """Add and return the settings that `serve` would take from the environment and its configuration file."""
+def _add_configured_settings(bundle: Bundle, endpoint: DaemonEndpoint) -> None:
+    """Add the settings that the next start would take from the environment and the configuration file."""
     try:
-        bundle.add_json("configured-settings.json", settings := mask_settings(SettingsSources({}).load().settings))
+        bundle.add_json(SETTINGS_FILE, mask_settings(find_sources(endpoint).load().settings))
     except ConfigError:  # its message may quote a key
-        bundle.missing["configured-settings.json"] = "they are invalid; `elastic-daemon config` says why"
-        return {}
-    return settings
-
-
-def _find_state_dirs(given: Path | None, configured: str | None, endpoint: DaemonEndpoint) -> Iterator[Path]:
-    if given is not None:
-        yield given
-    elif os.path.isdir(link := endpoint.runtime_dir / STATE_DIR_LINK):
-        yield link
-    elif configured is not None:
-        yield Path(configured)
-    else:
-        yield from (fallback_state_home(endpoint.runtime_dir), default_state_dir(endpoint.runtime_dir))
-        if SERVICE_RUNTIME_DIR in (endpoint.runtime_dir, endpoint.also_tried):
-            yield SERVICE_STATE_DIR
+        bundle.missing[SETTINGS_FILE] = "they are invalid; `elastic-daemon config` says why"
 
 
 def _add_state(bundle: Bundle, candidates: Iterator[Path]) -> None:

@@ -5,7 +5,7 @@ import msgspec
 
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, httpx_verify
 from elastic_daemon.cluster.compatibility import MUST_MATCH, describe, differences
-from elastic_daemon.errors import MANUAL_URL, ConfigError, ElasticError, describe_exception
+from elastic_daemon.errors import ConfigError, ElasticError, describe_exception
 
 
 def run_check_upgrade(url: str) -> int:
@@ -16,7 +16,7 @@ def run_check_upgrade(url: str) -> int:
     if found := differences(installed, running):
         raise ConfigError(
             f"this installation ({ours}) cannot join the running group ({theirs}): {'; '.join(found)}. "
-            f"Roll it out as a second group: see {MANUAL_URL}/docs/upgrade.md"
+            f"Roll it out as a second group: see docs/upgrade.md"
         )
     print(f"This installation ({ours}) can join the running group ({theirs}).")
     return 0

@@ -5,7 +5,7 @@ import contextlib
 import json
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -14,6 +14,7 @@ import httpx
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, wait_exponential
 
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint
+from elastic_daemon.cli.summaries import format_exit
 from elastic_daemon.errors import DaemonUnreachable
 from watchdog.system.terminal import escape_controls
 
@@ -25,8 +26,22 @@ RECONNECT_DELAY_S = 0.2
 
 def run_events(args: argparse.Namespace) -> int:
     endpoint = DaemonEndpoint.from_arguments(args)
-    for event in follow_events(endpoint) if args.follow else endpoint.events():
-        print(json.dumps(event) if args.json else format_event(event), flush=args.follow)
+
+    def show(events: Iterable[Mapping[str, Any]]) -> None:
+        for event in events:
+            print(json.dumps(event) if args.json else format_event(event), flush=args.follow)
+
+    try:
+        endpoint.health()
+    except DaemonUnreachable as error:
+        from elastic_daemon.cli.stored_history import find_history  # slow to import
+
+        if (stored := find_history(args.state_dir, endpoint)) is None:
+            raise
+        show(stored.events)
+        last_exit = format_exit(stored.last_exit, datetime.now(UTC))
+        raise DaemonUnreachable(f"these events are from disk; last exit: {last_exit}. Now {error}") from error
+    show(follow_events(endpoint) if args.follow else endpoint.events())
     return 0
 
 

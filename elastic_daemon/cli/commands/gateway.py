@@ -26,7 +26,7 @@ def run_gateway_command(args: argparse.Namespace) -> int:
         raise ConfigError("give the URL of a daemon, or a file of them with --upstreams")
     config = GatewayConfig(
         targets=tuple(dict.fromkeys(map(Target.parse, args.urls))),
-        key=read_gateway_key(args.gateway_key, "--gateway-key"),
+        key="" if args.check else read_gateway_key(args.gateway_key, "--gateway-key"),  # ExecReload= may lack it
         upstreams_file=args.upstreams and str(args.upstreams),
         hold_timeout_s=args.hold_timeout,
         silence_timeout_s=args.silence_timeout,
@@ -39,6 +39,8 @@ def run_gateway_command(args: argparse.Namespace) -> int:
     if config.max_memory_bytes < 2 * config.max_body_bytes:
         raise ConfigError("--max-memory must be at least twice --max-body-size")
     upstreams = UpstreamList(config)
+    if args.check:
+        return 0
     notifier = SystemdNotifier(NotifyConfig.pop_from_env())
     listener = bind_listener(args.host, args.port)
     reset_signals()

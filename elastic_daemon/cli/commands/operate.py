@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 from rich.status import Status
 
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint, error_message
-from elastic_daemon.cli.console import escaped_text, format_autoscale, make_console
+from elastic_daemon.cli.console import escaped_text, make_console
+from elastic_daemon.cli.summaries import format_autoscale
 from elastic_daemon.errors import DaemonUnreachable, OperationUnavailable
 from elastic_daemon.settings.environment import admin_key_header
 from watchdog.system.terminal import escape_controls, print_error

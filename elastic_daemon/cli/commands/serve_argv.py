@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, takewhile
 
-from elastic_daemon.errors import MANUAL_URL, ConfigError
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.vllm_flags import SHORT_FLAGS, flag_arity
 
 FLAG_PATTERN = re.compile(r"-(?!\d+$|\d*\.\d+$)[^\s=]+(=|$)")
@@ -24,9 +24,9 @@ MODEL_PATH_PATTERN = re.compile(r"(\w+://)?[\w.~-]*(/[\w.~-]*)+")
 
 HELP_SEARCH_PREFIX = "--help="
 
-VLLM_HELP_INTRO = f"""\
+VLLM_HELP_INTRO = """\
 vLLM's own help follows. Where a flag is also listed above, that description applies. Some are unsupported or ignored:
-{MANUAL_URL}/docs/flags.md
+docs/reference/flags.md
 """
 
 

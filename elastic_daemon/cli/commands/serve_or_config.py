@@ -8,16 +8,18 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from elastic_daemon.cli.client_arguments import SERVICE_CONFIG
 from elastic_daemon.cli.commands.config import show_config
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query, parse_serve_argv, show_help
 from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
 from elastic_daemon.cluster.ray.discovery import RayNode, find_ray_node
-from elastic_daemon.errors import MANUAL_URL, ConfigError
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag, peek_tp_size, select_devices
 from elastic_daemon.settings.resolve import add_config_locations
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.sources import SettingsSources
 from watchdog.policy.state import default_state_dir
+from watchdog.system.terminal import print_error
 
 NON_SETTING_ARGS = ("command", "print_config", "json")
 
@@ -29,6 +31,9 @@ HEAD_ONLY_SETTINGS = frozenset(
 def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str]) -> int:
     """Run one of the two commands that also accept vLLM's flags."""
     command, *words = argv
+    if command == "config" and set(words) <= {"--json"} and _means_service():
+        print_error(f"elastic-daemon: checking the system service's {SERVICE_CONFIG}")
+        words += "--config", str(SERVICE_CONFIG)
     own_flags = daemon_flags(parser, command)
     if (query := find_help_query(words)) is not None:
         return show_help(query, own_flags.values())
@@ -55,6 +60,10 @@ def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str]) -> int
     return run_serve(sources, loaded)
 
 
+def _means_service() -> bool:
+    return os.path.exists(SERVICE_CONFIG) and not os.environ.get("ELASTIC_CONFIG")
+
+
 def run_worker_node(multinode: MultiNodeArgs, args: argparse.Namespace) -> int:
     """Run `serve` as an agent. The head node supplies the model and the engine flags."""
     from elastic_daemon.cli.commands.agent import AgentOptions, join_head_node
@@ -62,9 +71,7 @@ def run_worker_node(multinode: MultiNodeArgs, args: argparse.Namespace) -> int:
     loaded = _build_sources(args).load()
     settings, name, lb = loaded.settings, socket.gethostname(), multinode.external_lb
     if settings.hosts_key is None:
-        raise ConfigError(
-            f"a worker node requires the head node's --hosts-key to authenticate. See {MANUAL_URL}/docs/hosts.md"
-        )
+        raise ConfigError("a worker node requires the head node's --hosts-key to authenticate. See docs/hosts.md")
     assert multinode.head_address is not None
     if lb is not None and lb.rank is not None:  # other ranks' agents may run on the same machine
         name = f"{name}-rank{lb.rank}"

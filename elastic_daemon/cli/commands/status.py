@@ -5,8 +5,10 @@ import contextlib
 import json
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 from rich.console import Group
@@ -15,7 +17,8 @@ from rich.table import Table
 from rich.text import Text
 
 from elastic_daemon.cli.client import DaemonEndpoint
-from elastic_daemon.cli.console import format_autoscale, format_duration, format_recovery, make_console
+from elastic_daemon.cli.console import make_console
+from elastic_daemon.cli.summaries import format_autoscale, format_duration, format_exit, format_recovery, format_time
 from elastic_daemon.errors import DaemonUnreachable
 from watchdog.system.terminal import escape_strings
 
@@ -30,8 +33,8 @@ def run_status(args: argparse.Namespace) -> int:
     """Print the daemon's health. Return 0 if it serves clients, else 1."""
     endpoint = DaemonEndpoint.from_arguments(args)
     if args.watch is not None:
-        watch_status(endpoint, args.watch, as_json=args.json)
-    body = endpoint.health()
+        watch_status(partial(_fetch_health, endpoint, args.state_dir), args.watch, as_json=args.json)
+    body = _fetch_health(endpoint, args.state_dir)
     if args.json:
         print(json.dumps(body, indent=2))
     else:
@@ -39,10 +42,23 @@ def run_status(args: argparse.Namespace) -> int:
     return 0 if body["status"] in SERVING_STATUSES else 1
 
 
-def watch_status(endpoint: DaemonEndpoint, interval_s: float, *, as_json: bool) -> NoReturn:
+def _fetch_health(endpoint: DaemonEndpoint, state_dir: Path | None) -> dict[str, Any]:
+    """For a daemon that is down, return what it has left on disk. Raise DaemonUnreachable if there is nothing."""
+    try:
+        return endpoint.health()
+    except DaemonUnreachable as error:
+        from elastic_daemon.cli.stored_history import find_history  # slow to import
+
+        if (stored := find_history(state_dir, endpoint)) is None:
+            raise
+        last_fault = stored.health.get("last_fault")
+        return {"status": "down", "reason": str(error), "last_exit": stored.last_exit, "last_fault": last_fault}
+
+
+def watch_status(fetch: Callable[[], dict[str, Any]], interval_s: float, *, as_json: bool) -> NoReturn:
     """Print the status repeatedly, in place on a terminal. Only the first request can raise DaemonUnreachable."""
     console = make_console()
-    body = endpoint.health()
+    body = fetch()
     with contextlib.ExitStack() as stack:
         live = stack.enter_context(Live(console=console, auto_refresh=False)) if console.is_terminal else None
         while True:
@@ -56,7 +72,7 @@ def watch_status(endpoint: DaemonEndpoint, interval_s: float, *, as_json: bool) 
                 sys.stdout.flush()
             time.sleep(interval_s)
             try:
-                body = endpoint.health()
+                body = fetch()
             except DaemonUnreachable as error:
                 body = {"status": "unreachable", "reason": str(error)}
 
@@ -66,7 +82,11 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
     body = escape_strings(body)
     if body.keys() == {"status"}:
         return Group(_render_header(body), Text("for details, set ELASTIC_API_KEY to one of the daemon's keys"))
-    parts: list[Text | Table] = [_render_header(body), _render_summary(body)]
+    parts: list[Text | Table] = [_render_header(body)]
+    if gateway := body.get("gateway"):
+        parts += _render_gateway(gateway)
+    if "model" in body:
+        parts.append(_render_summary(body))
     if version := body.get("version"):
         parts.append(Text(f"version {version}, weights {_or_dash(body['weights'])}"))
     if pending := body.get("needs_restart"):
@@ -79,14 +99,30 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
             parts.append(_render_checks(checks, now))
     for state in ("out", "suspect"):
         parts += (Text(f"{gpu} is {state}: {why}", "yellow") for gpu, why in body.get(f"gpus_{state}", {}).items())
+    if fault := body.get("last_fault"):
+        pause = f"{format_time(fault['ended'], now)}, clients waited {fault['seconds']['total']:.2f} s"
+        parts.append(Text(f"last fault: {pause}: {fault['cause']}", "yellow"))
     if report := body.get("last_recovery"):
         parts.append(Text(f"last recovery: {format_recovery(report)}"))
+    if last_exit := body.get("last_exit"):
+        parts.append(Text(f"last exit: {format_exit(last_exit, now)}", "" if last_exit["code"] == 0 else "yellow"))
     return Group(*parts)
 
 
 def _render_header(body: Mapping[str, Any]) -> Text:
     line = Text(body["status"], style=STATUS_STYLES.get(body["status"], BAD_STYLE))
     return line.append(f": {body['reason']}", style="default not bold") if body.get("reason") else line
+
+
+def _render_gateway(gateway: Mapping[str, Any]) -> list[Text | Table]:
+    table = Table("daemon", "state", "weight", "in flight", "reason", box=None, pad_edge=False, header_style="bold")
+    for row in gateway["daemons"]:
+        state = Text(row["state"], style=STATUS_STYLES.get(row["state"], BAD_STYLE))
+        table.add_row(
+            Text(row["url"]), state, f"{row['weight']:g}", str(row["in_flight"]), Text(_or_dash(row["reason"]))
+        )
+    counts = Text(f"requests: {gateway['held']} held now; {gateway['moved']} moved and {gateway['lost']} lost so far")
+    return [table, counts, *([Text(f"\ndaemon {gateway['shown']}:", "bold")] if gateway["shown"] else ())]
 
 
 def _render_summary(body: Mapping[str, Any]) -> Text:

@@ -11,8 +11,9 @@ from typing import Any
 from rich.console import Group
 from rich.text import Text
 
-from elastic_daemon.cli.console import escaped_text, format_recovery
+from elastic_daemon.cli.console import escaped_text
 from elastic_daemon.cli.drill.report import StreamResult, compare_runs, first_difference, format_health
+from elastic_daemon.cli.summaries import format_recovery
 from elastic_daemon.errors import DISTRUST_REASON
 
 

@@ -12,8 +12,9 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from elastic_daemon.cli.console import escaped_text, format_recovery
+from elastic_daemon.cli.console import escaped_text
 from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
+from elastic_daemon.cli.summaries import format_recovery
 
 STATUS_GONE = "gone"
 """Replaces the `/health` status if the daemon is unreachable."""

@@ -189,6 +189,7 @@ class MembershipSnapshot:
     cache_generation: int = 0  # increases when corruption is found, which invalidates all cached KV blocks
     distrusted_since: float = 0.0  # the Unix time from which that corruption may have changed tokens
     weights: str = ""  # the digest of the served weights, once the first group has formed
+    is_starting: bool = False  # there is no group, but enough ranks are ready or in their first attempt to start
 
     @property
     def serving(self) -> bool:

@@ -334,6 +334,7 @@ class FrontendSynced:
 
     `kept` counts the requests that stayed on their rank. Of those that moved, `replayed` had delivered tokens, and
     `restarted` had none. `lost` counts failed requests since the last sync, and `delivered` all tokens since its start.
+    Requests have waited `paused_s` since the last completed step.
     """
 
     epoch: int
@@ -342,6 +343,7 @@ class FrontendSynced:
     restarted: int
     lost: int
     delivered: int
+    paused_s: float = 0.0
 
 
 @dataclass(frozen=True)

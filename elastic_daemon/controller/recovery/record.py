@@ -50,6 +50,11 @@ class Recovery:
         self._phase_started_at = now
         self._seconds[RecoveryPhase.DETECT] = now - detected_at
 
+    def backdate(self, last_step_at: float) -> None:
+        """Clients have waited since the last completed step, however long the fault took to notice."""
+        self._seconds[RecoveryPhase.DETECT] += max(self._started_at - last_step_at, 0.0)
+        self._started_at = min(self._started_at, last_step_at)
+
     def add_lost(self, ranks: Iterable[Identity], reason: str) -> None:
         """Record lost ranks, except those that were only joining. Earlier regroup failures no longer count."""
         lost = tuple(ranks)

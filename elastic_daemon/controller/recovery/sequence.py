@@ -470,7 +470,8 @@ class RecoveryCoordinator:
         if event.epoch != self._core.epoch:
             return
         self.fault_streak.on_frontend_synced(event.kept + event.replayed + event.restarted, event.delivered)
-        if self._core.phase is Phase.RESUMING:
+        if self._core.phase is Phase.RESUMING and self.recovery is not None:
+            self.recovery.backdate(self._core.now - event.paused_s)
             self.finish_recovery(p.RequestCounts(event.kept, event.replayed, event.restarted, event.lost))
 
     def finish_recovery(self, requests: p.RequestCounts | None) -> None:

@@ -5,7 +5,7 @@ import copy
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from itertools import batched
 
@@ -89,6 +89,8 @@ class MembershipResult:
     """Requests that lost too many ranks. The caller must fail these and the `crash_culprits`."""
     crash_culprits: tuple[str, ...] = ()
     has_more_moves: bool = False
+    paused_s: float = field(default=0.0, compare=False)
+    """With `migration`: how long requests have waited since the last step before the group changed."""
 
 
 class ElasticClient(ZmqEngineClient):
@@ -102,6 +104,7 @@ class ElasticClient(ZmqEngineClient):
         self._served_epoch = 0
         self._progress_at, self._is_saturated = time.monotonic(), False
         self._marked_at = self._regrouped_at = 0.0
+        self._paused_at: float | None = None
         self.num_delivered_tokens = 0
         self._pending_migration = MigrationSummary(0, (), ())
         self._early_exits: dict[int, bool] = {}
@@ -241,6 +244,8 @@ class ElasticClient(ZmqEngineClient):
         if membership.epoch < self._membership.epoch:
             return MembershipResult()
         self._note_work()
+        if self._membership.serving:  # the new group's first outputs may overtake its membership
+            self._paused_at = self._progress_at if len(self.ledger) else None
         self._load_sampler.on_group_change(time.monotonic())
         gone = self._membership.ranks.keys() - membership.ranks.keys()
         for incarnation in gone:
@@ -269,7 +274,9 @@ class ElasticClient(ZmqEngineClient):
         drained = self._continue_drain()
         self._readmit_orphans()
         self.availability.start_serving()
-        return MembershipResult(self._pop_migration() if is_new_epoch else None, drained, given_up, culprits)
+        migration = self._pop_migration() if is_new_epoch else None
+        paused_s = 0.0 if self._paused_at is None else time.monotonic() - self._paused_at
+        return MembershipResult(migration, drained, given_up, culprits, paused_s=paused_s)
 
     def _publish_idle_stats(self, rank: int) -> None:
         """Zero a lost rank's gauges, which would otherwise keep their last values forever."""

@@ -73,9 +73,19 @@ class Dispatcher:
         return self._polls
 
     def on_poll(
-        self, daemon: Daemon, poll: int, status: ServerStatus | None, is_reachable: bool, is_silent: bool = False
+        self,
+        daemon: Daemon,
+        poll: int,
+        status: ServerStatus | None,
+        is_reachable: bool,
+        is_silent: bool = False,
+        is_starting: bool = False,
     ) -> None:
-        if status is not None or not daemon.polled:
+        has_exited = daemon.is_starting and not (is_reachable or is_silent)
+        is_ready = status is not None and status.state is ServerState.READY
+        daemon.has_failed_start = (daemon.has_failed_start or has_exited) and not is_ready
+        daemon.is_starting = is_starting or (status is not None and status.is_starting)
+        if status is not None or daemon.is_starting or not daemon.polled:
             daemon.seen_at = self.now
         daemon.is_expected, daemon.is_silent = self.now - daemon.seen_at < self._timeouts.hold_s, is_silent
         daemon.polled, daemon.status, daemon.is_reachable = poll, status, is_reachable
@@ -266,6 +276,8 @@ class Dispatcher:
         daemons = self.daemons.values()
         if request.demand.kind is Kind.CONTROL and all(one.polled and not one.is_reachable for one in daemons):
             self._end(Fail(request, Loss.NO_UPSTREAM, "no daemon is reachable"))
+        elif not request.demand.may_wait and all(one.polled for one in daemons):
+            self._end(Fail(request, Loss.NO_UPSTREAM, "its daemon does not respond"))
         elif request.refused_by and not self._is_worth_waiting(request):
             mismatch = Fail(request, Loss.MISMATCH, "no daemon can continue what the client has received")
             self._end(mismatch if request.has_begun else Refuse(request))
@@ -289,8 +301,17 @@ class Dispatcher:
     def _fail_if_overdue(self, request: Request) -> None:
         is_brief = request.demand.kind is Kind.CONTROL and request.can_move
         timeout_s = self._timeouts.silence_s if is_brief else self._timeouts.hold_s
+        if not is_brief and self._has_starting_daemon(request):
+            request.served_at = self.now
         if self.now - request.served_at >= timeout_s and self.now > request.served_at:
             self._end(Fail(request, Loss.NO_UPSTREAM, f"no daemon could take the request for {timeout_s:g} s"))
+
+    def _has_starting_daemon(self, request: Request) -> bool:
+        """A start has its own timeout. Starting over and over is no progress, so only the first start counts."""
+        starting = [one for one in self.daemons.values() if one.is_starting and not one.has_failed_start]
+        if any(one.last_status is None or not one.last_status.weights for one in starting):
+            return True  # what it will serve is not known yet
+        return bool(starting) and not set(starting).isdisjoint(find_capable(self.daemons.values(), request))
 
     def _choose(self, request: Request, by_choice: Move | None = None) -> Daemon | None:
         """A request that leaves by choice needs a better daemon. Any other also takes one that may recover."""

@@ -17,7 +17,10 @@ class Daemon:
     last_status: ServerStatus | None = None  # of the last poll that had one
     is_reachable: bool = False  # also without a status, as while its front end restarts
     is_silent: bool = False  # the last poll timed out, so it may still run
-    seen_at: float = 0.0  # when it last had a status, or was first polled
+    problem: str | None = None  # why it is not ready
+    is_starting: bool = False
+    has_failed_start: bool = False  # since it was last ready
+    seen_at: float = 0.0  # when it last had a status or was starting, or was first polled
     is_expected: bool = True  # that was within the hold timeout, so no request is refused for its absence
     polled: int = 0  # the number of the last poll
     corruption: tuple[int, float] = (0, 0.0)  # the last that it has reported
@@ -45,6 +48,7 @@ class Demand:
     stored_id: str | None = None
     body_bytes: int = 0
     is_repeatable: bool = True
+    may_wait: bool = True  # for a daemon
 
 
 class Move(StrEnum):

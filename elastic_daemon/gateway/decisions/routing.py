@@ -24,7 +24,11 @@ def find_capable(daemons: Collection[Daemon], request: Request) -> list[Daemon]:
     elif request.demand.stored_id is None or not (capable := [one for one in known if known[one].stores_responses]):
         listed = [one for one in known if one.weight]
         capable = [one for one in listed if _can_begin(known[one], request)]
-        if not (capable or request.refused_by or any(one.is_expected for one in daemons if one not in known)):
+        unseen = [one for one in daemons if one not in known]
+        wanted = [*capable, *(one for one in unseen if one.weight)]
+        if wanted and all(one.polled and not one.is_ready for one in wanted):  # or a crash in a rollout is an outage
+            capable += (one for one in known if not one.weight and _can_begin(known[one], request))
+        if not (capable or request.refused_by or any(one.is_expected for one in unseen)):
             with_model = [one for one in listed if request.demand.model in known[one].models]
             return with_model or listed  # it gets a daemon's own error
         if not capable and {*request.refused_by.values()} == {HTTPStatus.NOT_FOUND}:

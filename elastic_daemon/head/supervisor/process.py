@@ -39,7 +39,7 @@ from elastic_daemon.head.supervisor.links.systemd import SERVING_STATUSES
 from elastic_daemon.head.supervisor.reload import Reloader, TerminalMonitor
 from elastic_daemon.head.supervisor.start_policy import update_policy
 from elastic_daemon.head.supervisor.startup import Prepared, Startup
-from elastic_daemon.head.supervisor.state.history import HistoryWriter, Run, restore_history
+from elastic_daemon.head.supervisor.state.history import HistoryWriter, PreviousDaemon, restore_history
 from elastic_daemon.head.supervisor.state.persistence import Persistence
 from elastic_daemon.head.supervisor.state.snapshot import SupervisorSnapshot, load_snapshot
 from elastic_daemon.node.processes.event_loop_liveness import HANG_TIMEOUT_S
@@ -70,12 +70,9 @@ class Supervisor:
         sources: SettingsSources,
         resources: SupervisorResources,
         predecessor: SupervisorSnapshot | None = None,
-        crashed: Run | None = None,
+        previous: PreviousDaemon = PreviousDaemon(),  # noqa: B008 - it is immutable
     ) -> None:
-        """`sources` are read again on each reload. The ranks and the front end of a `predecessor` are still running.
-
-        `crashed` is the previous daemon, if it ended without a request to stop.
-        """
+        """`sources` are read again on each reload. The ranks and the front end of a `predecessor` are running."""
         self.settings = settings
         self._predecessor = predecessor
         self._started_at = time.monotonic()
@@ -85,14 +82,14 @@ class Supervisor:
         )
         self.links = links = build_links(lambda: self.settings, resources, predecessor, self._open_public_port)
         port = int(resources.listeners[0].getsockname()[1])
-        self._record_start(resources, port, crashed)
+        self._record_start(resources, port, previous)
         self._reloader = Reloader(sources, settings, self._apply_settings, links.events)
         self._persistence = Persistence(links, resources.snapshot_record, predecessor)
-        self._restart_gate = RestartGate(links.get_settings)
+        self._restart_gate = RestartGate(links.get_settings, self._is_starting)
         url = local_url(settings.host, port, secure=settings.tls is not None)
         self.plane = SupervisorControlPlane(links, self._persistence, self._reloader, url)
         self._history = HistoryWriter(
-            self.plane, settings, links.runtime.path, lambda: self._has_served or bool(crashed)
+            self.plane, settings, links.runtime.path, lambda: self._has_served or bool(previous.crashed)
         )
         app = make_control_app(self.plane)
         watchdog = None if settings.watchdog is WatchdogMode.OFF else links.head_node.watchdog_handler
@@ -108,21 +105,21 @@ class Supervisor:
             state = choose_gate_state(has_served=self._has_served, stopping=stopping, frontend_ready=False)
             self._restart_gate.set_state(state)
 
-    def _record_start(self, resources: SupervisorResources, port: int, crashed: Run | None) -> None:
+    def _record_start(self, resources: SupervisorResources, port: int, previous: PreviousDaemon) -> None:
         links = self.links
         if self._predecessor is not None:
             links.events.record("supervisor_replaced", {"lives": resources.generation, "version": __version__})
             links.metrics.record_restart("supervisor")
             return
-        if crashed is not None:
+        if (crashed := previous.crashed) is not None:
             record_restart(links.events, links.metrics, "crash")
             links.frontend.record_lost(crashed.in_flight, "the daemon crashed")
         fields = {"host": self.settings.host, "port": port, "runtime_dir": str(links.runtime.path)}
-        links.events.record("starting", fields)
+        links.events.record("starting", fields | {"last_exit": previous.last_exit})
 
     async def run(self) -> int:
         """Serve until stopped and return the exit code. Raise ElasticError if startup fails."""
-        links, result = self.links, None
+        links, result = self.links, p.Exit(1, "an internal error; the log has the details")
         history = asyncio.create_task(
             run_with_restart("history", partial(self._history.run, links.loop.wait_out_recovery))
         )
@@ -136,11 +133,16 @@ class Supervisor:
         except Exception as error:
             if self._predecessor is not None and not isinstance(error, ElasticError):
                 links.loop.on_unexpected_error(error)
+            if isinstance(error, ElasticError):  # a refusal may quote a key, and bundles include the reason
+                is_refusal = isinstance(error, ConfigError)
+                result = p.Exit(
+                    error.exit_code, "its settings were refused; the log says why" if is_refusal else str(error)
+                )
             raise
         finally:
             history.cancel()
             await self._clean_up()
-            await self._history.close(on_request=result is not None and result.code == 0)
+            await self._history.close(result)
 
     async def _clean_up(self) -> None:
         """Let children and tasks finish before the master process removes the runtime directory."""
@@ -194,6 +196,11 @@ class Supervisor:
             if self._persistence.barred != self._persistence.writer.barred_on_disk:
                 self._persistence.store(p.StoreBarred(self._persistence.barred))
             handle_sighups()
+
+    def _is_starting(self) -> bool:
+        """For a gateway that finds no front end. The controller ends a start that takes too long."""
+        loop = self.links.loop
+        return self.links.systemd.makes_progress if loop.controller is None else not loop.controller.stop_requested
 
     async def _prepare(self, startup: Startup) -> Prepared | None:
         """Return None if the daemon is stopped first."""
@@ -355,5 +362,5 @@ async def run_supervisor(resources: SupervisorResources, settings: Settings, sou
     if predecessor is not None:
         settings = predecessor.settings
         configure_logging(settings.log_level)
-    crashed = await restore_history(settings, resources) if predecessor is None else None
-    return await Supervisor(settings, sources, resources, predecessor, crashed).run()
+    previous = await restore_history(settings, resources) if predecessor is None else PreviousDaemon()
+    return await Supervisor(settings, sources, resources, predecessor, previous).run()

@@ -17,7 +17,7 @@ from vllm.renderers import base as renderers
 from vllm.v1.core.sched import output as scheduler_output
 
 from elastic_daemon import patches
-from elastic_daemon.errors import MANUAL_URL, ConfigError
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.flag_warnings import warn_replaced
 from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
@@ -73,7 +73,7 @@ def torchvision_hint(message: str) -> str:
     """Return a suffix for a model import error that a missing or broken torchvision may have caused."""
     if any(part in message for part in IMPORT_ERROR_MARKERS) and find_spec("torchvision") is None:
         broken = f", which cannot be imported ({error})" if (error := hidden_packages.get("torchvision")) else ""
-        return f"; multimodal models need the torchvision package{broken}: see {MANUAL_URL}/docs/features/multimodal.md"
+        return f"; multimodal models need the torchvision package{broken}: see docs/features/multimodal.md"
     return ""
 
 

@@ -96,6 +96,28 @@ def test_a_long_prompt_waits_for_the_only_daemon_with_room(fleet):
         assert client.completions.create(model="tiny-moe", prompt="1 " * 300, max_tokens=2).choices
 
 
+def test_the_gateway_speaks_for_all_daemons(fleet):
+    a, b, gateway = fleet
+    gateway.wait_for(lambda: gateway.get("/health").json()["status"] == "ok")
+    refused = httpx.post(f"{gateway.url}/scale_elastic_ep", json={"new_data_parallel_size": 1})
+    assert refused.status_code == 400 and not gateway.count("requests_refused_total")
+    signal_all(frozen := processes_of(b), signal.SIGSTOP)
+    try:
+        assert [model["id"] for model in gateway.get("/v1/models").json()["data"]] == ["tiny-moe"]
+        gateway.wait_for(lambda: (b.url, "unreachable") in states_in(gateway.get("/events").json()))
+        gateway.wait_for(lambda: gateway.get("/health").status_code == 503)
+        health = gateway.get("/health").json()
+    finally:
+        signal_all(frozen, signal.SIGCONT)
+    assert "sql" in health["reason"] and health["gateway"]["shown"] == a.url
+    assert states_in(health["gateway"]["daemons"]) == {(a.url, "ok"), (b.url, "unreachable")}
+    gateway.wait_for(lambda: gateway.get("/health").json()["status"] == "ok")
+
+
+def states_in(rows):
+    return {(row.get("url"), row.get("state")) for row in rows}
+
+
 def test_a_stream_with_a_finished_choice_moves_to_a_daemon_with_another_fingerprint(fleet, tmp_path, socket_dir):
     file, new = tmp_path / "upstreams", fleet[0]
     with start_daemon(socket_dir, "old", *ONE_RANK, "--fingerprint-mode=custom", "--fingerprint-value=old") as old:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.cli.console import format_autoscale
+from elastic_daemon.cli.summaries import format_autoscale
 from tests.support.messages import numbers_in
 from tests.unit.api.fake_control_plane import AUTOSCALE_POLICY, FakeControlPlane
 from tests.unit.cli.command_line import run, serving

@@ -22,7 +22,7 @@ from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.commands import events as events_command
 from elastic_daemon.cli.commands.events import follow_events, format_event
 from elastic_daemon.cli.commands.status import _render_summary, render_status
-from elastic_daemon.cli.console import format_duration, format_recovery
+from elastic_daemon.cli.summaries import format_duration, format_recovery
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import RankHealth
 from elastic_daemon.errors import DaemonUnreachable

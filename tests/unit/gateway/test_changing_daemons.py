@@ -1,8 +1,9 @@
-"""What the gateway notices when daemons change their names, versions or trust."""
+"""What the gateway notices when daemons come and go, or change their names, versions or trust."""
 
 import pytest
 
 from elastic_daemon.gateway.decisions.dispatcher import Dispatcher, Timeouts
+from elastic_daemon.gateway.decisions.fleet import assess_fleet
 from elastic_daemon.gateway.decisions.model_names import REMEMBERED_S
 from elastic_daemon.gateway.decisions.protocol import Demand, Fail, Kind, Request
 from elastic_daemon.wire.tunnel import ServerState, ServerStatus
@@ -52,3 +53,44 @@ def test_corruption_ends_a_stream_that_has_left_with_distrusted_tokens(dispatche
     dispatcher.tick(100)
     poll(dispatcher, "old", corruption=(1, 7000 + since), sent_at=7100)
     assert any(isinstance(action, Fail) for action in dispatcher.take_actions()) == is_ended
+
+
+def lose(dispatcher, url, is_starting=False):
+    dispatcher.on_poll(dispatcher.daemons[url], dispatcher.begin_poll(), None, is_starting, is_starting=is_starting)
+
+
+def status_of(dispatcher):
+    return assess_fleet(dispatcher.daemons.values(), len(dispatcher.held)).status
+
+
+@pytest.mark.parametrize("was_seen", [True, False])
+def test_a_drained_daemon_stands_in_while_the_new_one_is_down(dispatcher, was_seen):
+    dispatcher.set_daemons({"old": 0, "new": 1})
+    if was_seen:
+        poll(dispatcher, "new")
+    lose(dispatcher, "new")
+    dispatcher.on_arrived(request := Request(Demand(Kind.GENERATION, "base")))
+    assert (request.attempt.daemon.url, status_of(dispatcher)) == ("old", "degraded")
+    poll(dispatcher, "new")
+    dispatcher.on_arrived(request := Request(Demand(Kind.GENERATION, "base")))
+    lose(dispatcher, "old")
+    assert (request.attempt.daemon.url, status_of(dispatcher)) == ("new", "ok")
+
+
+@pytest.mark.parametrize(("lost", "status"), [("new", "degraded"), ("old", "unavailable")])
+def test_the_fleet_is_unavailable_if_any_model_is(dispatcher, lost, status):
+    poll(dispatcher, "new")
+    lose(dispatcher, lost)
+    assert status_of(dispatcher) == status
+
+
+@pytest.mark.parametrize("has_failed_to_start", [False, True])
+def test_requests_wait_for_as_long_as_a_start_takes_unless_it_has_failed(dispatcher, has_failed_to_start):
+    dispatcher.set_daemons({"old": 1})
+    for is_starting in (False, True, not has_failed_to_start, True):
+        lose(dispatcher, "old", is_starting)
+    dispatcher.on_arrived(request := Request(Demand(Kind.GENERATION, "sql")))
+    for now in range(0, 5000, 100):
+        dispatcher.tick(now)
+    poll(dispatcher, "old", {"sql": "v1"})
+    assert (request.attempt is None) == has_failed_to_start

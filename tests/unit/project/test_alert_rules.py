@@ -106,12 +106,16 @@ CASES = {
     "mixed adapters": ({'elastic_gateway_adapter_versions{model="m"}': "1 2"}, 1, ["GatewayMixedAdapters"]),
     "mixed weights": ({'elastic_gateway_model_versions{model="m"}': "2x70"}, 65, ["GatewayMixedWeights"]),
     "gateway resolves no address": ({'up{job="elastic-gateway"}': "1x5"}, 2, ["GatewayWithoutDaemon"]),
-    "gateway has one of two daemons": (
-        {'up{job="elastic-gateway"}': "1x5"}
-        | {f'elastic_gateway_upstream_ready{{upstream="{ready}"}}': f"{ready}x5" for ready in (0, 1)},
-        2,
-        [],
-    ),
+    **{
+        f"gateway has one of two daemons, with the weight {weight} and {serving} for a model": (
+            {'up{job="elastic-gateway"}': "1x5", 'elastic_gateway_model_daemons{model="m"}': f"{serving}x5"}
+            | {f'elastic_gateway_upstream_ready{{upstream="{ready}"}}': f"{ready}x5" for ready in (0, 1)}
+            | {'elastic_gateway_upstream_weight{upstream="1"}': f"{weight}x5"},
+            2,
+            [] if weight and serving else ["GatewayWithoutDaemon"],
+        )
+        for weight, serving in ((1, 1), (0, 0), (1, 0))
+    },
 }
 
 

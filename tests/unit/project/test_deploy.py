@@ -111,7 +111,7 @@ def test_alert_has_a_summary_and_a_runbook_link(alert: dict[str, Any]) -> None:
     notes = alert["annotations"]
     assert notes["summary"] and notes["description"].endswith(".")
     page, _, anchor = notes["runbook_url"].partition("#")
-    assert page.endswith("/docs/operations.md")
+    assert page == "docs/operations.md"
     assert anchor == re.sub(r"(?<!^)(?=[A-Z])", "-", alert["alert"]).lower()
     grouping = re.search(r"\bby \(([^)]*)\)", alert["expr"])
     for label in re.findall(r"\$labels\.(\w+)", notes["summary"] + notes["description"]):

@@ -35,7 +35,7 @@ SANDBOX_QUEUE = "elastic_sandbox_jobs_waiting"  # of the API servers
 README = ROOT / "README.md"
 API, ARCHITECTURE, CONFIGURATION, EVENTS, METRICS, OPERATIONS, PLANNING = (
     DOCS / f"{name}.md"
-    for name in ("api", "architecture", "configuration", "events", "metrics", "operations", "planning")
+    for name in ("api", "architecture", "reference/configuration", "events", "metrics", "operations", "planning")
 )
 
 MAX_LINE_LENGTH = 120

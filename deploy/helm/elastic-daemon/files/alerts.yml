@@ -13,7 +13,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not responding"
           description: "The scrape failed, so the daemon is down or unreachable. /metrics responds even while the front end is down."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#daemon-down"
+          runbook_url: "docs/operations.md#daemon-down"
 
       - alert: UnplannedRestart
         expr: time() - elastic_unplanned_restart_timestamp_seconds{cause=~"crash|takeover"} < 900
@@ -23,7 +23,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has restarted after a {{ $labels.cause }}"
           description: "Nobody had asked the daemon or its previous head to stop. The events before unplanned_restart show what it was doing."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#unplanned-restart"
+          runbook_url: "docs/operations.md#unplanned-restart"
 
       - alert: ServiceInterrupted
         # This needs no stored state, so it also covers a replaced pod.
@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} was serving, and is starting again"
           description: "It serves nothing until its ranks have loaded. The `doing` field of /health shows the progress."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#service-interrupted"
+          runbook_url: "docs/operations.md#service-interrupted"
 
       - alert: Unavailable
         expr: elastic_status{status="unavailable"} == 1
@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot serve"
           description: "The remaining ranks cannot hold every expert. /health gives the reason. Requests get 503 after the hold timeout."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#unavailable"
+          runbook_url: "docs/operations.md#unavailable"
 
       - alert: RecoveryStuck
         expr: elastic_status{status="recovering"} == 1
@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has been recovering for 30 s"
           description: "A recovery takes a fraction of a second. The `doing` field of /health shows what it is waiting for."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#recovery-stuck"
+          runbook_url: "docs/operations.md#recovery-stuck"
 
       - alert: StartStuck
         expr: elastic_status{status="starting"} == 1
@@ -66,7 +66,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has been starting for half an hour"
           description: "The `doing` field of /health shows what it is waiting for."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#start-stuck"
+          runbook_url: "docs/operations.md#start-stuck"
 
       - alert: RankSuspect
         expr: elastic_rank_info{state="suspect"} == 1
@@ -76,7 +76,7 @@ groups:
         annotations:
           summary: "Rank {{ $labels.rank }} of {{ $labels.instance }} has been suspect for 2 minutes"
           description: "It still serves, and may be slowing all ranks down. Rank `none` is the spare {{ $labels.UUID }}. /health has the reason."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#rank-suspect"
+          runbook_url: "docs/operations.md#rank-suspect"
 
       - alert: Degraded
         expr: elastic_status{status="degraded"} == 1
@@ -90,7 +90,7 @@ groups:
             {{ range printf `elastic_rank_info{instance=%q,state=~"excluded|parked|starting"}` $labels.instance | query -}}
             Rank {{ .Labels.rank }} on {{ .Labels.Hostname }}{{ with .Labels.UUID }} ({{ . }}){{ end }} is {{ .Labels.state }}. {{ end -}}
             /health gives the reason for each.
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#degraded"
+          runbook_url: "docs/operations.md#degraded"
 
       - alert: NoSpareCopies
         expr: elastic_expert_safety < 1
@@ -100,7 +100,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the next rank loss needs a disk read, or cannot be survived"
           description: "An expert has only one replica and no host copy."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#no-spare-copies"
+          runbook_url: "docs/operations.md#no-spare-copies"
 
       - alert: NoLossSurvivable
         expr: elastic_survivable_losses < 1
@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: one more rank loss stops the service"
           description: "The remaining ranks would have too few slots for all experts."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#no-loss-survivable"
+          runbook_url: "docs/operations.md#no-loss-survivable"
 
       - alert: RequestsLost
         expr: increase(elastic_requests_lost_total[10m]) > 0
@@ -120,7 +120,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost requests"
           description: "Clients saw an error. The requests_lost event gives the reason."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-lost"
+          runbook_url: "docs/operations.md#requests-lost"
 
       - alert: RequestsRefused
         expr: increase(elastic_requests_refused_total[5m]) > 0
@@ -130,7 +130,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests"
           description: "Clients got 503, because the queue was full or they had waited too long."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-refused"
+          runbook_url: "docs/operations.md#requests-refused"
 
       - alert: RequestsFailing
         # A stream that ends in an error has the status 200.
@@ -144,7 +144,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} fails more than 1% of its requests"
           description: "The access log has the status and the id of each."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-failing"
+          runbook_url: "docs/operations.md#requests-failing"
 
       - alert: SlowRecovery
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(elastic_client_gap_seconds_bucket[30m]))) > 1
@@ -154,7 +154,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: clients waited more than a second for a token during a recovery"
           description: "elastic_recovery_seconds shows which phase was slow."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#slow-recovery"
+          runbook_url: "docs/operations.md#slow-recovery"
 
       - alert: RecoveringOften
         # increase() extrapolates, so that three recoveries give slightly more than 3.
@@ -167,7 +167,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has recovered more than three times in an hour"
           description: "One rank, GPU or request is usually the cause. See the events rank_excluded and rank_fault."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#recovering-often"
+          runbook_url: "docs/operations.md#recovering-often"
 
       - alert: WatchdogDown
         expr: elastic_watchdog_up == 0
@@ -177,7 +177,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the GPUs or a rank are not monitored"
           description: "A dead process is still detected, but a silent GPU failure is not."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#watchdog-down"
+          runbook_url: "docs/operations.md#watchdog-down"
 
       - alert: GpuExcluded
         expr: time() - elastic_gpu_verdict_timestamp_seconds < 600
@@ -187,7 +187,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} is unhealthy"
           description: "Signal {{ $labels.signal }}. The event `verdict` has the evidence."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gpu-excluded"
+          runbook_url: "docs/operations.md#gpu-excluded"
 
       - alert: CheckpointUnusable
         expr: elastic_checkpoint_usable == 0
@@ -197,7 +197,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the checkpoint on {{ $labels.Hostname }} has changed or cannot be read"
           description: "No rank there can restart, and a recovery that needs it fails. /health has the checkpoint_error."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#checkpoint-unusable"
+          runbook_url: "docs/operations.md#checkpoint-unusable"
 
       - alert: CorruptionDetected
         expr: time() - elastic_corruption_timestamp_seconds{action!="none"} < 600
@@ -207,7 +207,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} may have sent wrong answers"
           description: "GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} failed its {{ $labels.cause }}; the action was {{ $labels.action }}. The event corruption_detected has the time of the last good check."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#corruption-detected"
+          runbook_url: "docs/operations.md#corruption-detected"
 
       - alert: AuditInconclusive
         expr: time() - elastic_corruption_timestamp_seconds{action="none"} < 600
@@ -217,7 +217,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: ranks compute different results from the same input"
           description: "No majority identifies the faulty GPU, so it keeps serving. GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} is a candidate."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#audit-inconclusive"
+          runbook_url: "docs/operations.md#audit-inconclusive"
 
       - alert: NonFiniteLogits
         expr: increase(elastic_non_finite_logits_total{outcome=~"retried|failed"}[10m]) > 0
@@ -227,7 +227,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: requests had NaN or infinite logits, and no damaged weights were found"
           description: "The outcome was {{ $labels.outcome }}. The model may overflow in its dtype, or a GPU may have transient faults."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#non-finite-logits"
+          runbook_url: "docs/operations.md#non-finite-logits"
 
       - alert: IntegrityCheckOverdue
         expr: elastic_integrity_check_age_seconds > 3 * elastic_integrity_period_seconds + 60
@@ -237,7 +237,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a rank's weights are not being checked"
           description: "Corruption on it would go unnoticed. /health has the last check of each rank."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#integrity-check-overdue"
+          runbook_url: "docs/operations.md#integrity-check-overdue"
 
       - alert: IntegritySelfTestFailed
         expr: elastic_rank_info{self_test="failed"} == 1
@@ -247,7 +247,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: GPU {{ $labels.UUID }} of rank {{ $labels.rank }} on {{ $labels.Hostname }} serves without integrity checks"
           description: "The checks failed their self-test there, so changed weights would go unnoticed. /health has the integrity_error."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#integrity-self-test-failed"
+          runbook_url: "docs/operations.md#integrity-self-test-failed"
 
       - alert: ControlLoopSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(elastic_control_loop_lag_seconds_bucket[5m]))) > 0.05
@@ -257,7 +257,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the control loop is lagging"
           description: "Detection and recovery are delayed by the lag. The node has too few CPU cores for its load."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#control-loop-slow"
+          runbook_url: "docs/operations.md#control-loop-slow"
 
       - alert: FrontEndMissing
         # Both metrics come from the front end. With --disable-log-stats, only python_info exists.
@@ -268,7 +268,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no front end"
           description: "The ranks are running, but no process accepts requests. The daemon restarts the front end; the log shows why it exited."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#front-end-missing"
+          runbook_url: "docs/operations.md#front-end-missing"
 
       - alert: SupervisorMissing
         expr: up{job="elastic-daemon"} == 1 unless on (instance) elastic_status
@@ -278,7 +278,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the supervisor is not responding"
           description: "A rank loss would not be recovered, and no alert on elastic_ metrics can fire. See the log."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#supervisor-missing"
+          runbook_url: "docs/operations.md#supervisor-missing"
 
       - alert: SupervisorReplaced
         expr: time() - elastic_unplanned_restart_timestamp_seconds{cause="supervisor"} < 900
@@ -288,7 +288,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the supervisor crashed or hung"
           description: "Another has taken over, and no request was lost. The log has supervisor_died."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#supervisor-replaced"
+          runbook_url: "docs/operations.md#supervisor-replaced"
 
       - alert: QueueGrows
         expr: sum by (instance) (vllm:num_requests_waiting) > 2 * sum by (instance) (vllm:num_requests_running) and sum by (instance) (vllm:num_requests_waiting) > 16
@@ -298,7 +298,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: more requests are waiting than running"
           description: "Too few ranks for the load, or a rank is slow: compare vllm:inter_token_latency_seconds by engine."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#queue-grows"
+          runbook_url: "docs/operations.md#queue-grows"
 
       - alert: GatewayDown
         expr: up{job="elastic-gateway"} == 0
@@ -308,7 +308,7 @@ groups:
         annotations:
           summary: "gateway {{ $labels.instance }} is not responding"
           description: "Its connections are lost. Clients can reconnect through another gateway."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-down"
+          runbook_url: "docs/operations.md#gateway-down"
 
       - alert: GatewayLostRequests
         expr: increase(elastic_gateway_requests_lost_total[10m]) > 0
@@ -318,17 +318,20 @@ groups:
         annotations:
           summary: "gateway {{ $labels.instance }} has lost requests"
           description: "The reason was {{ $labels.reason }}."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-lost-requests"
+          runbook_url: "docs/operations.md#gateway-lost-requests"
 
       - alert: GatewayWithoutDaemon
-        expr: up{job="elastic-gateway"} == 1 unless on (instance) elastic_gateway_upstream_ready == 1
+        expr: >-
+          (up{job="elastic-gateway"} == 1
+          unless on (instance) (elastic_gateway_upstream_ready == 1 and elastic_gateway_upstream_weight > 0))
+          or on (instance) elastic_gateway_model_daemons == 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "gateway {{ $labels.instance }} has no ready daemon"
-          description: "Requests wait, and get 503 after the hold timeout."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-without-daemon"
+          summary: "gateway {{ $labels.instance }} has no ready daemon with a weight for one of its models"
+          description: "Requests go to a daemon with the weight 0 if there is one. Otherwise they wait, and get 503 after the hold timeout."
+          runbook_url: "docs/operations.md#gateway-without-daemon"
 
       - alert: GatewayModelDropped
         expr: elastic_gateway_model_versions == 0
@@ -338,7 +341,7 @@ groups:
         annotations:
           summary: "no daemon with a weight serves {{ $labels.model }} any more"
           description: "Its requests get 404."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-model-dropped"
+          runbook_url: "docs/operations.md#gateway-model-dropped"
 
       - alert: GatewayMixedAdapters
         expr: elastic_gateway_adapter_versions > 1
@@ -348,7 +351,7 @@ groups:
         annotations:
           summary: "daemons serve different versions of the adapter {{ $labels.model }}"
           description: "Answers depend on the daemon."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-mixed-adapters"
+          runbook_url: "docs/operations.md#gateway-mixed-adapters"
 
       - alert: GatewayMixedWeights
         expr: elastic_gateway_model_versions > 1
@@ -358,4 +361,4 @@ groups:
         annotations:
           summary: "daemons serve {{ $labels.model }} with different weights"
           description: "Answers depend on the daemon, and streams cannot move between them."
-          runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gateway-mixed-weights"
+          runbook_url: "docs/operations.md#gateway-mixed-weights"

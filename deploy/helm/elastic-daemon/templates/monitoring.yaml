@@ -45,6 +45,11 @@ metadata:
   {{- include "elastic-daemon.metadata" (list . "" .Values.prometheusRule.labels) | nindent 2 }}
 spec:
   {{- $groups := (.Files.Get "files/alerts.yml" | fromYaml).groups }}
+  {{- range $groups }}
+    {{- range .rules }}
+      {{- $_ := set .annotations "runbook_url" (replace "docs/operations.md" ($.Values.prometheusRule.runbookUrl | default "docs/operations.md") .annotations.runbook_url) }}
+    {{- end }}
+  {{- end }}
   {{- if include "elastic-daemon.hasOwnAlerts" . }}
     {{- /* The Prometheus Operator gives these two labels to every target of a ServiceMonitor. */}}
     {{- $own := printf `namespace="%s",service=~"%s%s"` .Release.Namespace (include "elastic-daemon.name" .) (ternary "(-daemon)?" "" $hasGateways) }}

@@ -1,6 +1,6 @@
 // Turns a /health response into a summary and a recommended action. Does not touch the DOM.
 
-import { ago, formatRanks } from "./dom.js";
+import { ago, duration, formatRanks, list } from "./dom.js";
 
 export const SILENCE_LIMIT_S = 3;
 const SLOW_RECOVERY_S = 10;
@@ -34,6 +34,9 @@ export function advise(health, { silence = 0, automation = null, lasted = 0 } = 
   }
   const { status } = health;
   const result = (text, advice) => ({ status, text, advice });
+  const daemons = health.gateway?.daemons;
+  // With several daemons, or one that the gateway cannot use, the status is not that of the ranks below.
+  if (daemons && (daemons.length !== 1 || !health.ranks || !STATUS_STYLES[daemons[0].state])) return result(...adviseGateway(health));
   if (!health.ranks) return result("Without a key, only the status is visible.", "Click Key and enter an API key or the admin key.");
   const { target, active } = health.data_parallel_size;
   const reason = sentence(health.reason);
@@ -61,6 +64,23 @@ export function advise(health, { silence = 0, automation = null, lasted = 0 } = 
     default:
       return result(reason, "");
   }
+}
+
+function adviseGateway({ status, reason, gateway }) {
+  const failing = gateway.daemons.filter((one) => one.state !== "ok" && (one.weight || gateway.held)).map((one) => one.url);
+  const text = status === "ok" ? `All daemons with a weight are serving. ${sentence(reason)}`.trim() : sentence(reason).replace(/^Http/, "http");
+  if (failing.length) return [text, `Run elastic-daemon status on ${list(failing)}.`];
+  return [text, reason || gateway.lost ? "See the events below." : "No action needed."];
+}
+
+// Keeps the last fault and an unplanned exit in view after the status is "ok" again.
+export function describeIncidents(health, now) {
+  const since = (time) => `${ago((now - Date.parse(time)) / 1000)} ago`;
+  const { last_fault: fault, last_exit: exit } = health ?? {};
+  return [
+    fault && `Last fault: ${since(fault.ended)}, clients waited ${duration(fault.seconds.total)}: ${fault.cause}.`,
+    exit && exit.code !== 0 && `Last exit: ${since(exit.time)}: ${exit.reason}.`,
+  ].filter(Boolean).join(" ");
 }
 
 function adviseOk(health, automation) {

@@ -1,7 +1,7 @@
 // The entry point: polls the daemon, follows its event stream and renders the page. Each event triggers a refresh. The
 // page also polls every second, or every five while the stream is connected and the status is "ok".
 
-import { SILENCE_LIMIT_S, STATUS_STYLES, advise } from "./advice.js";
+import { SILENCE_LIMIT_S, STATUS_STYLES, advise, describeIncidents } from "./advice.js";
 import { ago, byId, clock, el, keyed, list, setIcon, setText } from "./dom.js";
 import { showFigures } from "./figures.js";
 import { HeatMap } from "./heatmap.js";
@@ -62,10 +62,11 @@ async function refreshHealth() {
   state.pendingSince ||= Date.now();
   const health = await get("health", [200, 503]);
   state.pendingSince = 0;
+  if (health.gateway?.shown !== state.health?.gateway?.shown) groupStale = true;
   if (health.status !== state.health?.status) state.statusSince = Date.now();
   state.health = health;
   state.lastResponseAt = Date.now();
-  state.needsKey = !health.ranks;
+  state.needsKey = !health.ranks && !health.gateway;
 }
 
 async function refreshGroup() {
@@ -206,6 +207,9 @@ function render() {
   document.title = `${label}${health?.model ? ` · ${health.model}` : ""} · elastic-daemon`;
   byId("key-button").dataset.set = String(hasKey());
   setText(byId("key-button"), hasKey() ? "Key ✓" : "Key");
+  setText(byId("incidents"), describeIncidents(health, Date.now()));
+  showFleet(health?.gateway);
+  keyed(byId("events"), [...state.events].reverse(), (event) => `${event.id}-${event.time}`, createEventRow);
   if (!health?.ranks) return;
   setText(byId("model"), `${health.version}, ${health.model}, epoch ${health.epoch}`);
   showFigures(byId("figures"), state);
@@ -214,7 +218,17 @@ function render() {
   if (document.activeElement !== size && !size.dataset.edited) size.value = String(health.data_parallel_size.target);
   showRecoveries(state.recoveries);
   drawStrip(state.recoveries, Date.now());
-  keyed(byId("events"), [...state.events].reverse(), (event) => `${event.id}-${event.time}`, createEventRow);
+}
+
+function showFleet(gateway) {
+  byId("fleet").hidden = !gateway;
+  for (const part of document.querySelectorAll("[data-daemon]")) part.hidden = gateway?.shown === null;
+  if (!gateway) return;
+  setText(byId("fleet-requests"), `Requests: ${gateway.held} held now; ${gateway.moved} moved and ${gateway.lost} lost so far.`);
+  setText(byId("fleet-shown"), gateway.shown ? `The figures, ranks, experts and recoveries below are those of ${gateway.shown}.` : "");
+  keyed(byId("daemons"), gateway.daemons, JSON.stringify, ({ url, state: word, weight, in_flight: requests, reason }) =>
+    el("li", {}, el("strong", {}, word), el("span", { class: "what mono" }, url), el("span", { class: "fields" }, [`weight ${weight}`, `${requests} in flight`, reason].filter(Boolean).join(" · "))),
+  );
 }
 
 function describeConnection(silence) {

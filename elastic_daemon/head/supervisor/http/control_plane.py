@@ -27,6 +27,8 @@ class SupervisorControlPlane:
         self.events, self.metrics, self.recoveries = links.events, links.metrics, links.frontend.recoveries
         self.max_ranks = links.get_settings().effective_max_ranks
         self.adapters = links.adapters if links.get_settings().runtime_lora else None
+        starts = [event.fields for event in self.events.after(0) if event.name == "starting"]
+        self._last_exit = starts[-1].get("last_exit") if starts else None
         self.operations = OperationTracker(links.loop.dispatch)
 
     @property
@@ -67,6 +69,7 @@ class SupervisorControlPlane:
             previous_reports=self.recoveries.latest,
             build=_describe_build(node.model, links.frontend.weights_id),
             checkpoint_errors={name: record.checkpoint_error for name, record in links.roster.nodes.items()},
+            last_exit=self._last_exit,
             needs_restart=self._reloader.needs_restart,
             warnings=() if node.model is None else (node.model.warning, links.adapters.warning),
         )

@@ -15,7 +15,7 @@ from elastic_daemon.api.error_responses import RejectedError, unavailable
 from elastic_daemon.api.paths import is_control_path
 from elastic_daemon.head.supervisor.http.relay import relay_request
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.wire.tunnel import is_status_poll
+from elastic_daemon.wire.tunnel import STARTING_HEADER, is_status_poll
 
 CONNECT_RETRY_S = 0.05
 FDS_PER_REQUEST = 4
@@ -37,7 +37,8 @@ def choose_gate_state(*, has_served: bool, stopping: bool, frontend_ready: bool)
 class RestartGate:
     """Relays each held request to the next front end, since a TLS connection cannot move to another process."""
 
-    def __init__(self, get_settings: Callable[[], Settings]) -> None:
+    def __init__(self, get_settings: Callable[[], Settings], is_starting: Callable[[], bool] = bool) -> None:
+        self._is_starting = is_starting
         self.num_requests = 0  # held or being relayed
         self._get_settings = get_settings
         self._state = GateState.REFUSE
@@ -56,7 +57,9 @@ class RestartGate:
 
         async def serve(scope: Scope, receive: Receive, send: Send) -> None:
             if is_status_poll(scope):  # an answer without a status would mean that the daemon has no gateway key
-                return await unavailable("not serving: there is no front end")(scope, receive, send)
+                response = unavailable("not serving: there is no front end")
+                response.headers.update({STARTING_HEADER: "1"} if self._is_starting() else {})
+                return await response(scope, receive, send)
             if scope["type"] != "http" or is_control_path(scope["path"]) or self._state is GateState.REFUSE:
                 return await app(scope, receive, send)
             try:

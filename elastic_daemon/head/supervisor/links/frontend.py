@@ -15,7 +15,6 @@ from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.api.listeners import is_loopback
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.adapters import AdapterCatalog
-from elastic_daemon.controller.membership import Status
 from elastic_daemon.head.supervisor.links import affected_responses
 from elastic_daemon.node.processes.event_loop_liveness import HangDetector
 from elastic_daemon.node.processes.exit_status import may_be_caused_by_request
@@ -276,7 +275,8 @@ class FrontendLink:
                 cache_generation=snapshot.cache_generation,
                 distrusted_since=snapshot.distrusted_since,
                 weights=self.weights_id,
-                is_unavailable=snapshot.status is Status.UNAVAILABLE,
+                status=snapshot.status.value,
+                is_starting=snapshot.is_starting,
             )
         )
 

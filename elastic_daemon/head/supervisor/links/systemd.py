@@ -34,6 +34,10 @@ class SystemdReporter:
     def is_loop_alive(self) -> bool:
         return time.monotonic() - self._last_tick_at < LIVENESS_TIMEOUT_S
 
+    @property
+    def makes_progress(self) -> bool:
+        return time.monotonic() < self._startup_deadline
+
     async def wait_during_startup(self, *futures: asyncio.Future[Any]) -> None:
         """Wait for the first of `futures` while sending heartbeats.
 
@@ -42,7 +46,7 @@ class SystemdReporter:
         while not any(future.done() for future in futures):
             self._last_tick_at = time.monotonic()
             self._send_heartbeat()
-            if self._last_tick_at < self._startup_deadline:
+            if self.makes_progress:
                 self._notifier.tick(lambda: f"starting: {self.phase}", serving=False)
             await asyncio.wait(futures, timeout=STARTUP_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
 

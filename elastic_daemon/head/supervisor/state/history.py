@@ -11,13 +11,15 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
 
 from elastic_daemon.api.routes.app import ControlPlane
 from elastic_daemon.concurrency import run_in_daemon_thread
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.health_report import iso_time
 from elastic_daemon.head.master.process import SupervisorResources
 from elastic_daemon.node.runtime import history_files as names
 from elastic_daemon.node.runtime.state_files import STATE_VERSION, load_state, save_state
@@ -43,30 +45,38 @@ class Run:
     metrics: MetricValues
 
 
-async def restore_history(settings: Settings, resources: SupervisorResources) -> Run | None:
-    """If the previous daemon crashed, copy its events and counters to shared memory, and return its state."""
+class PreviousDaemon(NamedTuple):
+    crashed: Run | None = None  # its state, if it ended without a request to stop
+    last_exit: Mapping[str, Any] | None = None
+
+
+async def restore_history(settings: Settings, resources: SupervisorResources) -> PreviousDaemon:
+    """If the previous daemon crashed, copy its events and counters to shared memory."""
     try:
-        run, events = await asyncio.wait_for(run_in_daemon_thread(lambda: _load(settings)), STORAGE_TIMEOUT_S)
+        previous, events = await asyncio.wait_for(run_in_daemon_thread(lambda: _load(settings)), STORAGE_TIMEOUT_S)
     except OSError as error:  # including the timeout
         log.warning("history_unreadable", error=error.strerror or "the state directory does not respond")
-        return None
-    if run is not None:
+        return PreviousDaemon()
+    if (run := previous.crashed) is not None:
         resources.metrics.write(json.dumps(run.metrics).encode())
         for event in events:
             resources.events.append(json.dumps(event).encode())
-    return run
+    return previous
 
 
-def _load(settings: Settings) -> tuple[Run | None, list[dict[str, Any]]]:
+def _load(settings: Settings) -> tuple[PreviousDaemon, list[dict[str, Any]]]:
     directory = names.history_dir(settings)
     _remove_abandoned(directory)
+    last_exit = names.read_last_exit(directory)
+    with contextlib.suppress(OSError):  # or it would pass for this daemon's, should that be killed
+        (directory / names.EXIT_FILE).unlink()
     run = load_state(directory / names.RUN_FILE, "history", _parse_run)
     if run is not None and run.has_crashed:
-        return run, load_state(directory / names.EVENTS_FILE, "history", _parse_events) or []
+        return PreviousDaemon(run, last_exit), load_state(directory / names.EVENTS_FILE, "history", _parse_events) or []
     if run is not None:
         shutil.rmtree(previous := names.previous_history_dir(directory), ignore_errors=True)
         directory.rename(previous)
-    return None, []
+    return PreviousDaemon(None, last_exit), []
 
 
 def _remove_abandoned(own: Path) -> None:
@@ -104,15 +114,27 @@ class HistoryWriter:
             await asyncio.shield(self._save())  # a canceled write would continue, and could overwrite the last one
             await asyncio.sleep(SAVE_INTERVAL_S)
 
-    async def close(self, *, on_request: bool) -> None:
-        self._is_stopped = on_request
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._save(), STORAGE_TIMEOUT_S)
+    async def close(self, result: p.Exit) -> None:
+        self._is_stopped = result.code == 0
+        with contextlib.suppress(OSError):  # including the timeout
+            async with asyncio.timeout(STORAGE_TIMEOUT_S):
+                await self._save()
+                await run_in_daemon_thread(lambda: self._write_exit(result))
+
+    def _write_exit(self, result: p.Exit) -> None:
+        fields = {"time": iso_time(time.time()), "code": result.code, "reason": result.reason}
+        save_state(self._make_directory() / names.EXIT_FILE, **fields, runtime_dir=str(self._runtime.absolute()))
+
+    def _make_directory(self) -> Path:
+        directory = names.history_dir(self._settings)
+        for level in (directory.parent, directory):
+            level.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return directory
 
     async def _save(self) -> None:
         plane = self._plane
         values = plane.metrics.save()  # also while the disk hangs
-        if not self._has_served():  # a first start that fails leaves nothing behind, and is no crash
+        if not self._has_served():  # a first start that fails is no crash
             return
         async with self._lock:
             view, event_id = plane.health(), plane.events.newest_id
@@ -141,9 +163,7 @@ class HistoryWriter:
                 self._saved_run, self._saved_event_id, self._error = run, event_id, None
 
     def _write(self, run: Run, files: Mapping[str, bytes]) -> None:
-        directory = names.history_dir(self._settings)
-        for level in (directory.parent, directory):
-            level.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory = self._make_directory()
         for name, contents in files.items():
             write_atomically(directory / name, contents, durable=name == names.EVENTS_FILE)
         save_state(directory / names.RUN_FILE, durable=bool(files), **vars(run))

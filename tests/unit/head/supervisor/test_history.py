@@ -5,6 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from elastic_daemon.cli.client import DaemonEndpoint
+from elastic_daemon.cli.stored_history import find_history
+from elastic_daemon.controller.protocol import Exit
 from elastic_daemon.head.supervisor.state.history import HistoryWriter, restore_history
 from elastic_daemon.node.runtime.history_files import history_dir, previous_history_dir
 from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
@@ -26,7 +29,7 @@ def settings(tmp_path):
 
 async def restore(settings):
     shared = SimpleNamespace(metrics=SharedRecord(), events=SharedLog())
-    return await restore_history(settings, shared), Metrics(shared.metrics), EventLog(shared.events)
+    return (await restore_history(settings, shared)).crashed, Metrics(shared.metrics), EventLog(shared.events)
 
 
 async def run_daemon(settings, tmp_path, *, has_served, on_request):
@@ -34,7 +37,7 @@ async def run_daemon(settings, tmp_path, *, has_served, on_request):
     plane.metrics.lost.inc(5)
     plane.metrics.client_gap.observe(0.3)
     plane.events.record("rank_excluded", {"rank": 1})
-    await HistoryWriter(plane, settings, tmp_path, lambda: has_served).close(on_request=on_request)
+    await HistoryWriter(plane, settings, tmp_path, lambda: has_served).close(Exit(int(not on_request), "its reason"))
     return plane
 
 
@@ -58,6 +61,19 @@ async def test_stop_and_failed_first_start_are_no_crash(settings, tmp_path):
     run, metrics, events = await restore(settings)
     assert (run, metrics.totals()["requests"]["lost"], events.since(0)) == (None, 0, [])
     assert "rank_excluded" in (previous_history_dir(history_dir(settings)) / "events.json").read_text()
+
+
+@pytest.mark.parametrize("has_served", [True, False])
+async def test_last_exit_is_known_while_down_and_to_the_next_daemon_only(settings, tmp_path, has_served):
+    await run_daemon(settings, tmp_path, has_served=has_served, on_request=False)
+    assert find_history(settings.state_dir, DaemonEndpoint(tmp_path / "another")) is None
+    stored = find_history(settings.state_dir, DaemonEndpoint(tmp_path))
+    assert (stored.last_exit["code"], stored.last_exit["reason"]) == (1, "its reason")
+    assert [event["event"] for event in stored.events] == ["rank_excluded"] * has_served
+    shared = SimpleNamespace(metrics=SharedRecord(), events=SharedLog())
+    assert (await restore_history(settings, shared)).last_exit == stored.last_exit
+    after_kill = (await restore_history(settings, shared)).last_exit
+    assert after_kill["code"] is None if has_served else after_kill is None
 
 
 async def test_daemon_on_another_port_has_its_own_history(settings, tmp_path):

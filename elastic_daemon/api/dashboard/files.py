@@ -4,7 +4,8 @@ import hashlib
 from importlib import resources
 from pathlib import PurePath
 
-from fastapi import FastAPI, Request, Response
+from starlette.requests import Request
+from starlette.responses import Response
 
 from elastic_daemon.api.error_responses import not_found
 
@@ -40,20 +41,11 @@ STATIC_FILES = {
 """Read at import time, because a supervisor that is forked later could find the files of another version on disk."""
 
 
-def add_dashboard_routes(app: FastAPI) -> None:
-    @app.api_route("/dashboard", methods=["GET", "HEAD"])
-    async def page(request: Request) -> Response:
-        return _file_response(INDEX_FILE, request)
-
-    @app.api_route("/dashboard/{file}", methods=["GET", "HEAD"])
-    async def part(file: str, request: Request) -> Response:
-        """Return one of the dashboard's scripts, its style sheet or its icon."""
-        if file not in STATIC_FILES or file == INDEX_FILE:
-            return not_found(f"the dashboard has no file {file}")
-        return _file_response(file, request)
-
-
-def _file_response(name: str, request: Request) -> Response:
+def respond_with_file(path: str, request: Request) -> Response:
+    """`path` is `/dashboard` for the page, or `/dashboard/NAME`."""
+    name = path.removeprefix("/dashboard").removeprefix("/")
+    if name == INDEX_FILE or (name := name or INDEX_FILE) not in STATIC_FILES:
+        return not_found(f"the dashboard has no file {name}")
     etag = f'"{hashlib.sha256(STATIC_FILES[name]).hexdigest()[:16]}"'
     headers = {**RESPONSE_HEADERS, "ETag": etag}
     if request.headers.get("if-none-match") == etag:

@@ -1,0 +1,83 @@
+"""The routes for which one daemon's answer would not be the truth about all: `/health` and `/v1/models`."""
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import Any, NamedTuple
+
+from starlette.responses import JSONResponse, Response
+
+from elastic_daemon.gateway.decisions.fleet import assess_fleet, describe_state
+from elastic_daemon.gateway.decisions.protocol import Daemon, Demand, Kind
+from elastic_daemon.gateway.exchange import Exchanges
+from elastic_daemon.gateway.metrics import sum_by_reason
+from elastic_daemon.gateway.upstreams import POLL_TIMEOUT_S
+
+
+class Answer(NamedTuple):
+    response: Response
+    daemon: Daemon | None
+
+
+Fetch = Callable[[Demand], Awaitable[Answer]]
+"""Sends the client's request as a GET, with its key."""
+
+
+async def _fetch_now(fetch: Fetch, kind: Kind, model: str | None = None) -> Answer | None:
+    """Wait neither for a lost daemon, nor longer than it takes to notice a frozen one."""
+    try:
+        async with asyncio.timeout(POLL_TIMEOUT_S):
+            return await fetch(Demand(kind, model, may_wait=False))
+    except TimeoutError:
+        return None
+
+
+async def report_health(exchanges: Exchanges, fetch: Fetch) -> Response:
+    """Return one daemon's `/health` with the status of the fleet. That daemon decides whether the key shows more."""
+    answer, body = await _fetch_now(fetch, Kind.CONTROL), dict[str, Any]()
+    if answer is not None and answer.response.headers.get("content-type") == "application/json":
+        body = parsed if "status" in (parsed := json.loads(bytes(answer.response.body))) else {}
+    daemons, values = exchanges.dispatcher.daemons.values(), exchanges.metrics.read()
+    status, reason = assess_fleet(daemons, held := int(values["requests_held",]))
+    own_status = body.get("status", "ok") if len(daemons) == 1 else "ok"
+    if own_status != "ok" and (own_status, status) != ("degraded", "unavailable"):
+        status, reason = own_status, ""  # the only daemon knows better, unless it serves and the gateway cannot use it
+    if body.keys() != {"status"}:
+        shown = answer.daemon.url if body and answer and answer.daemon else None
+        own_reason = body.get("reason") and (body["reason"] if len(daemons) == 1 else f"{shown}: {body['reason']}")
+        body["reason"] = "; ".join(filter(None, (reason, exchanges.dispatcher.names.warning, own_reason)))
+        rows = [
+            {
+                "url": one.url,
+                "state": describe_state(one),
+                "weight": one.weight,
+                "in_flight": int(values["upstream_requests_in_flight", one.url]),
+                "reason": None if one.status else one.problem,
+            }
+            for one in daemons
+        ]
+        counts = {name: sum_by_reason(values, f"requests_{name}_total").total() for name in ("moved", "lost")}
+        body["gateway"] = {"daemons": rows, "shown": shown, "held": held, **counts}
+    return JSONResponse(body | {"status": status}, 200 if status in ("ok", "degraded", "recovering") else 503)
+
+
+async def merge_models(exchanges: Exchanges, fetch: Fetch) -> Response | None:
+    """Return the models of all daemons that respond, or None if any of them has all, or none responds."""
+    statuses = [one.status for one in exchanges.dispatcher.daemons.values() if one.status and one.weight]
+    if len({frozenset(status.models) for status in statuses}) < 2:
+        return None
+    models: dict[str, Any] = {}
+    for status in statuses:
+        if status.models.keys() <= models.keys():
+            continue
+        # Ask for a name that few others have, or one of them could answer in its place.
+        name = min(status.models.keys() - models.keys(), key=lambda name: sum(name in s.models for s in statuses))
+        answer = await _fetch_now(fetch, Kind.QUERY, name)
+        if answer is None or answer.response.status_code == HTTPStatus.SERVICE_UNAVAILABLE:
+            continue
+        if answer.response.status_code != HTTPStatus.OK:
+            return answer.response
+        for model in json.loads(bytes(answer.response.body))["data"]:
+            models.setdefault(model["id"], model)
+    return JSONResponse({"object": "list", "data": list(models.values())}) if models else None
