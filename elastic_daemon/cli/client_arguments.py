@@ -51,7 +51,7 @@ BUNDLE_EXAMPLES = """\
 examples:
   elastic-daemon bundle --output incident.tar.gz         also works when the daemon is down
 The archive has versions, settings, status, events, recoveries and the GPUs' evidence, but no key and no prompt.
-exit status: 0 written; 2 invalid arguments, or the file cannot be written
+exit status: 0 written; 2 invalid arguments, the file cannot be written, or it was, but the settings are invalid
 """
 
 OPERATION_EXIT_HELP = (

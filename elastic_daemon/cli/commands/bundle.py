@@ -82,7 +82,7 @@ def run_bundle(args: argparse.Namespace) -> int:
     for name, reason in bundle.missing.items():
         print_error(f"elastic-daemon: without {name}: {reason}")
     print(escape_controls(f"wrote {len(bundle.files)} files to {args.output}"))
-    return int(SETTINGS_FILE in bundle.missing)
+    return ConfigError.exit_code if SETTINGS_FILE in bundle.missing else 0
 
 
 def _describe_installation() -> dict[str, Any]:

@@ -25,6 +25,8 @@ from watchdog.system.terminal import escape_strings
 SERVING_STATUSES = ("ok", "degraded", "recovering")
 """Statuses in which clients are served, possibly after a short wait. Not imported from the controller (numpy)."""
 
+DOWN = "down"
+
 STATUS_STYLES = {"ok": "bold green", "degraded": "bold yellow", "recovering": "bold yellow", "active": "green"}
 BAD_STYLE = "bold red"
 
@@ -39,7 +41,7 @@ def run_status(args: argparse.Namespace) -> int:
         print(json.dumps(body, indent=2))
     else:
         make_console().print(render_status(body, datetime.now(UTC)))
-    return 0 if body["status"] in SERVING_STATUSES else 1
+    return 0 if body["status"] in SERVING_STATUSES else DaemonUnreachable.exit_code if body["status"] == DOWN else 1
 
 
 def _fetch_health(endpoint: DaemonEndpoint, state_dir: Path | None) -> dict[str, Any]:
@@ -52,7 +54,7 @@ def _fetch_health(endpoint: DaemonEndpoint, state_dir: Path | None) -> dict[str,
         if (stored := find_history(state_dir, endpoint)) is None:
             raise
         last_fault = stored.health.get("last_fault")
-        return {"status": "down", "reason": str(error), "last_exit": stored.last_exit, "last_fault": last_fault}
+        return {"status": DOWN, "reason": str(error), "last_exit": stored.last_exit, "last_fault": last_fault}
 
 
 def watch_status(fetch: Callable[[], dict[str, Any]], interval_s: float, *, as_json: bool) -> NoReturn:
