@@ -36,7 +36,11 @@ EPISODES_SHOWN_S = 300.0
 NODE_FAULT_WINDOW_S = 5.0  # a node-wide problem appears on all GPUs, or clears, within this time
 
 REBOOT_SIGNALS = frozenset({"recovery_action:2", "recovery_action:7"})
-"""All GPUs report these when one has fallen off the bus (docs/gpu.md#a-gpu-that-falls-off-the-bus)."""
+"""All GPUs report these when one has fallen off the bus (docs/gpu.md#a-gpu-that-falls-off-the-bus).
+
+Driver 595 fails that GPU's channels (`krcRcAndNotifyAllChannels`). Once UVM notices this or an uncorrectable memory
+error, it rejects all calls from all processes (`uvm_global_set_fatal_error`). Xid 120 does not affect UVM's channels.
+"""
 
 DRAIN_P2P_SIGNAL = "recovery_action:3"
 """A step of the driver's recovery that also affects healthy peers of a bad GPU, and changes once their traffic stops.
