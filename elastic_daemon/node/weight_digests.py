@@ -1,4 +1,8 @@
-"""Digests of the whole contents of weight files, which a node computes once for all its ranks."""
+"""Digests of the whole contents of weight files, which a node computes once for all its ranks.
+
+The ranks' own checksums cannot show that one has loaded the wrong weights, because ranks hold different experts in
+different layouts. So each reports the digests of the files that it has read, and the controller compares them.
+"""
 
 import contextlib
 import hashlib

@@ -3,6 +3,16 @@
 When a peer dies, the GPU blocks in an NCCL kernel until the control thread aborts it, and that thread needs the GIL.
 The main thread runs on until the driver blocks it: in a launch when the queue is full, or when it frees memory. Most of
 torch releases the GIL there; this module avoids the calls that do not.
+
+The others that are avoided are torch's `_group_end` (`nccl_bindings.py`), and event queries in step timing and
+integrity checks. As of vLLM 0.35 and torch 2.14, these calls still hold the GIL. The cases are untested:
+
+- `record` and `wait` on a `torch.Event`, and `wait_stream` on other `torch.Stream`s, if the queue is full at that call.
+  vLLM makes a few per step, and some in each sparse MLA layer.
+- An event's `query` with KV offloading or `log_balancedness`, if a second peer dies while the old group is being freed.
+- An allocation in compiled code, if memory is so short that torch frees its cache.
+- FlashInfer's opt-in prefill kernel for Kimi linear attention, if the queue is full at that launch.
+- FlashInfer and TileLang with `TVM_FFI_RELEASE_GIL_BY_DEFAULT=0`.
 """
 
 import os

@@ -2,6 +2,9 @@
 
 A caller passes the id of the patch, the module, class or instance to patch, and one keyword argument per attribute. The
 replacement itself is installed, so calling it costs nothing extra. Outside its vLLM versions a patch is skipped.
+
+`apply` and `wrap` are permanent, `applied` is temporary, and `claim` is for hooks and other mechanisms. Two patches of
+one target declare their order in the catalog, with `after`.
 """
 
 import contextlib

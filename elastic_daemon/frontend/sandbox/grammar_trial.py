@@ -1,4 +1,7 @@
-"""A grammar's trial, which runs in a sandbox: vLLM's validation, and then everything that a rank would do with it."""
+"""A grammar's trial, which runs in a sandbox: vLLM's validation, and then everything that a rank would do with it.
+
+Ranks compile the grammar again, because a serialized one can take gigabytes.
+"""
 
 import ctypes
 import random

@@ -2,6 +2,8 @@
 
 A driver call may never return, so a child process lists the GPUs under a deadline. With `--device cpu`, the GPUs are
 simulated, and only the watchdog sees them.
+
+Only the watchdog's children may load the simulated driver: vLLM would otherwise assume a CUDA machine.
 """
 
 import asyncio

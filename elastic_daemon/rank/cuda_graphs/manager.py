@@ -7,6 +7,9 @@ An epoch whose ranks span nodes captures nothing, because aborting a graph is un
 
 NCCL requires that a collective is in a graph on all ranks or on none. Ranks therefore decide alike, from the batch
 that they agree on before each step, a schedule that counts steps, and a vote of all shards after each capture.
+
+Piecewise graphs cannot stand in for a full graph until its capture, because vLLM splits a compiled model in only one
+way (`splitting_ops`).
 """
 
 import contextlib

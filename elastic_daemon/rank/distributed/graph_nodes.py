@@ -3,6 +3,9 @@
 An NCCL kernel checks for an abort only after it has waited for milliseconds, even if it starts after the abort, and two
 steps of a large model have hundreds of them. The host cannot change a launched graph, but a kernel on another stream
 can disable its device-updatable nodes (CU_LAUNCH_ATTRIBUTE_DEVICE_UPDATABLE_KERNEL_NODE in the CUDA driver API).
+
+Eager steps still wait for each queued collective. To avoid that, the CPU would have to stay only a few layers ahead of
+the GPU instead of a whole step, at an unknown cost.
 """
 
 import contextlib

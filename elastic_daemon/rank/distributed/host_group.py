@@ -1,4 +1,7 @@
-"""The process group for CPU tensors: all collectives of CPU ranks, and the engines' state sync on any device."""
+"""The process group for CPU tensors: all collectives of CPU ranks, and the engines' state sync on any device.
+
+It runs on `socket_mesh.py`, because gloo's collectives cannot be aborted reliably.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence

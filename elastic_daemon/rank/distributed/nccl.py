@@ -4,6 +4,9 @@ An NCCL collective does not fail when a peer dies: its kernel waits forever, and
 synchronization. Aborting the communicator from another thread stops the kernel, but leaves garbage in its output. So a
 group is marked as aborted before its kernels are stopped, and that mark is checked before any result leaves a step. The
 rest of the abort runs in the background (`nccl_lifecycle.py`).
+
+A regroup connects all pairs of ranks, although only expert transfers need that. NCCL would otherwise connect in the
+first transfer, uninterruptibly, while clients wait.
 """
 
 import contextlib

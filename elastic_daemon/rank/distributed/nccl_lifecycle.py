@@ -5,6 +5,8 @@ fenced meanwhile abandons the thread, and the communicator is aborted as soon as
 
 An abort stops the kernels within milliseconds, then takes half a second to free memory and close connections. A
 recovery needs only the first part, so the next communicator is created while the previous one is torn down.
+
+Stopping an abandoned thread would need non-blocking communicators, and torch's support for them is untested.
 """
 
 from __future__ import annotations

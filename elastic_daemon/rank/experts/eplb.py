@@ -3,6 +3,9 @@
 vLLM moves the weights of all layers and then commits all routing tables, so a failure in between leaves new weights
 under old tables, and wrong output. Here a layer's weights are overwritten only after its transfer completes, and its
 table is committed with them. A rank's local expert map therefore always matches its slots.
+
+vLLM's asynchronous transfer thread is not used: it would need its own abortable communicator, and vLLM refuses NCCL
+for it.
 """
 
 from __future__ import annotations
