@@ -16,7 +16,7 @@ replicas: 1
 tensorParallelSize: 1
 # With gpusPerNode: how many worker nodes can be lost at once. More costs GPU memory (`elastic-daemon plan`).
 surviveNodes: 1
-# Flags of `elastic-daemon serve` and vLLM, such as [--max-model-len=8192].
+# Flags of `elastic-daemon serve` and vLLM, such as [--max-model-len=8192]. A flag and its value may also be two items.
 extraArgs: []
 # Variables of heads and workers, such as [{name: NCCL_DEBUG, value: WARN}].
 env: []
@@ -51,6 +51,7 @@ timeouts:
   # For a starting rank to show progress, and for the workers to join. A first start compiles kernels.
   start: 1800
   # For running requests to finish when a head or the single pod stops. Without gateways, longer ones are cut.
+  # An upgrade takes this plus about 40 s for each head.
   shutdown: 60
   # For running requests to finish when a gateway stops, or a single pod behind one. Longer ones are cut.
   gateway: 600
@@ -65,6 +66,7 @@ timeouts:
 
 # Names of existing Secrets. A key without one is generated, and kept across upgrades by Helm's `lookup`. Tools that
 # only render the chart (Argo CD, `helm template`) would generate new keys each time, so they need existing Secrets.
+# Pods read the keys only when they start. To give two aliases one API key, name the same Secret in both.
 secrets:
   # Entry `api-key`: the clients' keys, one per line.
   apiKey: ""
@@ -79,9 +81,11 @@ secrets:
 
 # The volume at /models, which also holds downloads. Default: an emptyDir, so each new pod downloads the model again.
 # Example: {persistentVolumeClaim: {claimName: models}}, with ReadWriteMany if there are several pods.
-# A claim, NFS share or host path that is not readOnly also keeps the daemon's state and compiled kernels.
+# A claim, NFS share or host path that is not readOnly also keeps the daemon's state and compiled kernels, in
+# .elastic-daemon/. A readOnly one serves a model directory, or the cached commit of a Hugging Face id.
 modelCache: {}
-# The size of /dev/shm, for NCCL and KV cache offloading.
+# The size of /dev/shm, for NCCL and KV cache offloading. N GPUs without peer access need an estimated 40 MiB x N x N,
+# because two groups coexist during a recovery.
 shmSize: 8Gi
 # The resource that GPU pods request, and whose taint they tolerate.
 gpuResource: nvidia.com/gpu
@@ -89,6 +93,7 @@ gpuResource: nvidia.com/gpu
 # The pods with GPUs: the workers, or the single pod.
 worker:
   # With gpusPerNode: idle pods that take over the ranks of a lost node or GPU.
+  # Without one, a worker that has lost a GPU is not replaced while it has a working rank.
   spares: 0
   # With gpusPerNode: flags of `elastic-daemon agent`.
   extraArgs: []
@@ -227,5 +232,6 @@ securityContext:
     drop: [ALL]
 
 # The name of the clients' Service and the Lease, and the prefix of other names. Default: the release's name, or
-# RELEASE-ALIAS under an alias in a parent chart. Changing it replaces all objects and keys.
+# RELEASE-ALIAS under an alias in a parent chart. Changing it replaces all objects and keys. In a parent chart, all
+# aliases need the same version of this chart, and `condition: elastic-daemon.enabled` switches it off.
 fullnameOverride: ""
