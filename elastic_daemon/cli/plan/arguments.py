@@ -16,7 +16,7 @@ DEFAULT_MTBF_HOURS: Final = 50_000.0
 had 419 unexpected interruptions in 54 days on 16,384 H100s, or one per 50,700 GPU hours. GPU faults caused 60 %."""
 
 DEFAULT_REPAIR_HOURS: Final = 133.0
-"""The mean in a public year of faults on 400 nodes (docs/planning.md). The median is 20 hours."""
+"""The mean in a public year of faults on 400 nodes (docs/performance.md). The median is 20 hours."""
 
 DEFAULT_RECOVERY_S: Final = 1.0
 """Conservative assumption for the pause of a shrink or rejoin. `elastic-daemon drill` measures the real one."""

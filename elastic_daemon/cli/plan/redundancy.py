@@ -2,6 +2,7 @@
 
 GPUs fail and are repaired independently at constant rates, so the number of failed GPUs is a birth-death Markov chain.
 The service is down while the remaining ranks cannot hold every expert, and during each shrink and rejoin.
+The model ignores correlated failures, slower recoveries from disk, reduced throughput and software bugs.
 """
 
 import math

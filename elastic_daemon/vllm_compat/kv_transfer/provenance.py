@@ -1,4 +1,4 @@
-"""Applies `controller/doubted_steps.py` to a rank's requests, for every cache that holds their blocks."""
+"""Applies `controller/integrity/doubted_steps.py` to a rank's requests, for every cache that holds their blocks."""
 
 from weakref import WeakKeyDictionary
 
