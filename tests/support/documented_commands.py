@@ -56,15 +56,13 @@ DEPLOYMENT_COMMANDS = (
     "openssl rand -hex 32 >> /etc/elastic-daemon/admin-key",
     "(umask 077 && openssl rand -hex 32 > /etc/elastic-daemon/gateway-key)",
     "elastic-daemon scale 3 --retire 1",
-    "elastic-daemon scale 4",
+    "ELASTIC_ADMIN_KEY=… elastic-daemon scale 4 --url http://10.0.0.5:8000",
     """curl http://127.0.0.1:8000/scale_elastic_ep -H 'Content-Type: application/json' """
     """-d '{"new_data_parallel_size": 3}'""",
     """curl http://127.0.0.1:8000/scale_elastic_ep -H 'Content-Type: application/json' """
     """-d '{"new_data_parallel_size": 4}'""",
     "elastic-daemon scale 3",
     "elastic-daemon scale 6 --timeout 600 --no-wait",
-    "elastic-daemon scale 4",
-    "export ELASTIC_API_KEY=$(openssl rand -hex 32) && printenv ELASTIC_API_KEY",
     "ELASTIC_ADMIN_KEY=… elastic-daemon scale 4 --url http://10.0.0.5:8000",
     "elastic-daemon drain 2",
     "elastic-daemon release 2",
@@ -134,6 +132,7 @@ BENCH_SMOKE_ARGS = {
     "bench.recovery": ("--help",),  # this and the following take minutes
     "bench.recovery_plot": ("--help",),
     "bench.faults": ("--help",),
+    "bench.fault_year": ("--help",),
     "bench.chat": ("--help",),
     "bench.gpu_report": ("--help",),  # tests/unit/bench/test_gpu_report.py runs its steps
     "bench.accuracy": ("--help",),

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +66,9 @@ def test_hung_ranks_are_excluded_in_decode_and_when_idle(cluster: Cluster) -> No
     report = wait_until_excluded_as_hung(cluster, 2)
     assert report["requests"]["lost"] == 0
     assert report["requests"]["replayed"] > 0
+    fault = cluster.health()["last_fault"]
+    waited_s = datetime.fromisoformat(fault["ended"]).timestamp() - stopped[0]
+    assert fault["seconds"]["total"] > waited_s - 0.5, "it counts from the last step, not from the verdict"
     cluster.verify_experts()
     pages = {page.name for page in (cluster.runtime_dir / "heartbeats").iterdir()}
     assert pages == {f"rank-{one['incarnation']}.page" for one in cluster.control("/watchdog/bindings").json()["ranks"]}

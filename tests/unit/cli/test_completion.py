@@ -35,7 +35,10 @@ CASES = [
     (["elastic-daemon", "serve", "--autoscale", "a"], {"advise"}),
     (["elastic-daemon", "completion", ""], {"bash", "zsh", "fish"}),
     (["elastic-watchdog", "s"], {"status", "simulate"}),
-    (["elastic-watchdog", "simulate", "re"], {"recovery-action", "remap-failure", "replace", "reset-required"}),
+    (
+        ["elastic-watchdog", "simulate", "re"],
+        {"recovery-action", "remap-failure", "repair-hook", "replace", "reset-required"},
+    ),
     (["elastic-watchdog", "simulate", "xid", "--"], {"--code", "--gpu", "--help"}),
 ]
 

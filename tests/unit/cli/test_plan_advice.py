@@ -175,7 +175,7 @@ def test_no_size_is_suggested_that_serve_refuses(model):
 
 
 def test_second_loss_must_pay_for_its_memory(model):
-    plan = plan_json(model(KIMI), NODE)
+    plan = plan_json(model(KIMI), f"{NODE} --repair-hours 24")
     assert (plan["recommended_survive_losses"], plan["max_model_len"]) == (1, 262144)
     assert plan_json(model("openai/gpt-oss-120b"), NODE)["recommended_survive_losses"] == 2
 

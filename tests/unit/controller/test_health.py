@@ -119,6 +119,8 @@ def test_body() -> None:
         "capacity",
         "gpus_out",
         "gpus_suspect",
+        "last_fault",
+        "last_exit",
         "watchdog",
         "last_recovery",
         "last_shrink",

@@ -153,6 +153,7 @@ def test_moving_request_goes_to_its_prefix(cause):
         ledger.orphan_requests([0])
     ledger.assign_orphans((1, 2))
     assert ledger.get("moves").owner == 2
+    ledger.record_tokens(ledger.get("moves").attempt_id, 2, [8], True)
     assert cached(ledger, 2, TURN) == 2144
 
 

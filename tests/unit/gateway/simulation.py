@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from elastic_daemon.gateway.decisions.dispatcher import Dispatcher, Timeouts
 from elastic_daemon.gateway.decisions.protocol import Close, Demand, Fail, Kind, Loss, Moved, Open, Refuse, Request
+from elastic_daemon.gateway.decisions.routing import find_capable
 from elastic_daemon.wire.tunnel import Needs, Progress, ServerState, ServerStatus
 
 STEP_S, SILENCE_S, HOLD_S = 0.25, 5.0, 30.0
@@ -239,7 +240,10 @@ class Simulation:
                     if client.tokens:
                         assert (known.weights, known.models.get(request.demand.model, "")) == client.tokens[0][1][:2]
                         assert known.max_model_len >= client.context
-                    assert (client.tokens or attempt.daemon.weight) and not request.is_forgotten
+                    if not (client.tokens or attempt.daemon.weight):
+                        daemons = self.dispatcher.daemons.values()
+                        assert not any(one.weight and one.is_ready for one in find_capable(daemons, request))
+                    assert not request.is_forgotten
                     self.servers[attempt.daemon.url].links[attempt] = Link(client)
                     client.visits[attempt.daemon] += 1
                     client.waiting_since = self.now

@@ -122,8 +122,8 @@ class HistoryWriter:
                 await run_in_daemon_thread(lambda: self._write_exit(result))
 
     def _write_exit(self, result: p.Exit) -> None:
-        fields = {"time": iso_time(time.time()), "code": result.code, "reason": result.reason}
-        save_state(self._make_directory() / names.EXIT_FILE, **fields, runtime_dir=str(self._runtime.absolute()))
+        path, runtime = self._make_directory() / names.EXIT_FILE, str(self._runtime.absolute())
+        save_state(path, time=iso_time(time.time()), code=result.code, reason=result.reason, runtime_dir=runtime)
 
     def _make_directory(self) -> Path:
         directory = names.history_dir(self._settings)

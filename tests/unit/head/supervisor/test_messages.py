@@ -325,7 +325,7 @@ async def test_failed_background_job_restarts_and_is_cancelled_on_exit(superviso
     supervisor = supervisors.make()
     errors, running, cancelled = [MemoryError()], asyncio.Event(), asyncio.Event()
 
-    async def classify(_):
+    async def classify(*_):
         if errors:
             raise errors.pop()
         running.set()
