@@ -1,6 +1,6 @@
 """The client for the daemon's watchdog routes on `http.sock`. docs/watchdog.md describes the protocol.
 
-An HTTP library would double the watchdog's memory use (docs/performance.md) for a few small requests per second.
+An HTTP library would double the watchdog's memory use of 58 MB for a few small requests per second.
 Requests use HTTP/1.0, so a response simply ends when the connection closes.
 """
 

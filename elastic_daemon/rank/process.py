@@ -59,7 +59,7 @@ def bind_to_gpu_numa_node(device: torch.device, config: ParallelConfig) -> None:
         address = f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
         result = resources.find_gpu_local_cpus(address, os.sched_getaffinity(0), force=bool(config.numa_bind))
         if not isinstance(result, str):  # a string is the reason not to bind
-            resources.bind_threads(result)
+            resources.bind_threads(result)  # unlike vLLM's numactl, this lets memory spill to other NUMA nodes
             log.info("numa_bound", address=address, processors=len(result))
             return
     except (OSError, RuntimeError) as error:

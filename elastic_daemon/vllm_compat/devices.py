@@ -25,7 +25,8 @@ NCCL_CHANNELS_ENV = "NCCL_MAX_NCHANNELS"
 
 NCCL_CHANNELS_PER_GPU = 32
 """The budget for all processes on one GPU. Each channel occupies an SM while it waits for peers, and NCCL uses up to
-64. Under MPS the first processes would leave no SM for the last, and all would deadlock."""
+64. Under MPS the first processes would leave no SM for the last, and all would deadlock. Large steps can stall
+despite this limit: FlashInfer's sort needs 124 of an H200's 132 SMs."""
 
 
 def is_accelerator(device: torch.device | str) -> bool:

@@ -147,7 +147,6 @@ BENCH_SMOKE_ARGS = {
     "bench.group_size": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # writes gigabytes
-    "bench.gpu.paths": ("--help",),  # needs a GPU
 }
 """The arguments that each benchmark is run with. Its documented arguments are only parsed."""
 

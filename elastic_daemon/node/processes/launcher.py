@@ -56,12 +56,15 @@ CHILD_ENV_DEFAULTS = {
     "GLOO_SOCKET_IFNAME": "lo",
     "NCCL_SOCKET_IFNAME": "lo",
     # cuMem buffers are mapped by each peer in turn, which slows connecting: 0.87 s for three GPUs, 0.2 s without.
+    # Survivors would also map the memory of a node that may fail.
     "NCCL_CUMEM_ENABLE": "0",
     # Peers would have to map each graph's buffers, and unmap them after a rank dies.
     "NCCL_GRAPH_REGISTER": "0",
     # NCCL uses multicast on any node with NVSwitches, and an abort cannot interrupt its wait for peers in the driver.
+    # NVIDIA's Resiliency Extension forbids it for in-process restarts too.
     "NCCL_NVLS_ENABLE": "0",
     # Only experts use P2P. The default of 32 would allocate 2.6 GiB on each of 8 GPUs, again in every recovery.
+    # With 8, NCCL takes an estimated 96 MiB per NVLink peer.
     "NCCL_MAX_P2P_NCHANNELS": "8",
     # torch would record the Python stack of every collective, for a dump that ranks never write.
     "TORCH_FR_BUFFER_SIZE": "0",

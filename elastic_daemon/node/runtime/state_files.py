@@ -1,7 +1,7 @@
 """JSON state files that survive a daemon restart: barred GPUs, their corruption, and the requested number of ranks.
 
 Files are replaced atomically. A corrupt file is logged and moved aside, because losing state is better than not
-serving.
+serving. A supervisor that writes these files to a hung FUSE mount cannot be replaced.
 """
 
 import json

@@ -386,7 +386,7 @@ class ElasticWorkerLoRAManager(LRUCacheWorkerLoRAManager):
 
     def verify_adapters_applied(self, runner: Any, num_tokens: int) -> None:
         """Run a dummy step before graph capture. Raises ConfigError if the model bypasses a part of an adapter."""
-        with track_bypassed_layers() as bypassed:
+        with track_bypassed_layers() as bypassed:  # sees nothing inside compiled code
             runner._dummy_run(num_tokens, skip_eplb=True, num_active_loras=0)  # dummy adapters would touch all layers
         self._bypassed |= bypassed
         for adapter in self._preloaded_adapters if bypassed else ():

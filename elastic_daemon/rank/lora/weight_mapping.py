@@ -2,6 +2,9 @@
 
 An adapter is trained against a checkpoint. While loading that checkpoint, vLLM permutes the rows of some weights, loads
 others into two places, and has several names for some layers. It does none of this for adapters.
+
+Output matches the merged checkpoint, so it differs from stock vLLM's where that misplaces or drops adapter weights:
+Llama 4, dots.llm1, Solar Open, Gemma 4 with 0.32, and the embedding and LM head with 0.36's defaults.
 """
 
 import contextlib

@@ -1,7 +1,8 @@
 """Published `vllm serve` commands for large MoE models, and how the daemon handles each.
 
 The flags are those of the sources, plus the ones that Dynamo's operator adds for multi-node deployments. Host names,
-directories and shell variables have concrete values here.
+directories and shell variables have concrete values here. Add commands that users report, and their models to
+`published_models.py`.
 """
 
 import io

@@ -28,7 +28,7 @@ HEADER = "minute,requests,prompt_tokens,output_tokens\n"
 def daily_load(days: int, variation: float, seed: int) -> list[float]:
     """Return the work of each minute: a daily cycle with a peak of about twice the mean, which moves every ten minutes.
 
-    `variation` is the deviation of a step's logarithm. The traces of docs/features/autoscaling.md have 0.23 and 0.14,
+    `variation` is the deviation of a step's logarithm. The traces of docs/performance.md have 0.23 and 0.14,
     and as there, most steps are small and a few are large.
     """
     rng, work, deviation = random.Random(seed), [], 0.0
