@@ -46,7 +46,7 @@ exit status: 0 stopped on request; 1 unexpected error; 2 invalid flag, variable,
 CONFIG_EXAMPLES = """\
 examples:
   elastic-daemon config                                  the settings that `serve` would use
-  elastic-daemon config --config /etc/elastic-daemon.toml
+  elastic-daemon config --config settings.toml
   elastic-daemon config --json | jq .port
 exit status: 0 success; 2 invalid setting
 """

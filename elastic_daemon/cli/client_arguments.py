@@ -127,7 +127,7 @@ def make_root_parser() -> tuple[argparse.ArgumentParser, Subparsers[argparse.Arg
 
 
 def add_client_commands(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    status = add_command(commands, "status", "show the state of a running daemon and its ranks", STATUS_EXAMPLES)
+    status = add_command(commands, "status", "show the state of a daemon or gateway, or why it exited", STATUS_EXAMPLES)
     add_connection_arguments(status)
     status.add_argument("--json", action="store_true", help="print the raw /health response")
     status.add_argument(
@@ -146,7 +146,7 @@ def add_client_commands(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add("--output", "-o", type=expand_user_path, required=True, metavar="FILE", help="a .tar.gz or .zip file to write")
     add_connection_arguments(bundle)
     for command in (status, events, bundle):
-        state_help = "that of a daemon that is down, if it was given one"
+        state_help = "the state directory of a daemon that is down, if it had this flag"
         command.add_argument("--state-dir", type=expand_user_path, metavar="DIR", help=state_help)
 
 

@@ -20,7 +20,7 @@ DEPLOYMENT_COMMANDS = (
     "umask 077 && openssl rand -hex 32 > gateway-key",
     "elastic-daemon config",
     "elastic-daemon config --config elastic-daemon.toml",
-    "elastic-daemon config --config /etc/elastic-daemon.toml",
+    "elastic-daemon config --config settings.toml",
     "elastic-daemon config --json | jq .port",
     *(f"elastic-daemon completion {shell} > ~/{where}" for shell, where in (
         ("bash", ".local/share/bash-completion/completions/elastic-daemon"),
