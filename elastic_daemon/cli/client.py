@@ -190,8 +190,9 @@ class DaemonEndpoint:
         return self.url or http_socket_path(self.runtime_dir)
 
     @property
-    def is_listening(self) -> bool:
-        return _is_listening(self.runtime_dir)
+    def is_stopped(self) -> bool:
+        """Whether this is a local daemon that no longer listens, so that its files on disk are the latest word."""
+        return self.url is None and not _is_listening(self.runtime_dir)
 
     @property
     def base_url(self) -> str:

@@ -43,8 +43,6 @@ def find_state_dirs(given: Path | None, endpoint: DaemonEndpoint) -> Iterator[Pa
 
 def find_history(given: Path | None, endpoint: DaemonEndpoint) -> StoredHistory | None:
     """Return that of the last daemon at `endpoint`. Others may share the state directory, and may be running."""
-    if endpoint.url is not None or endpoint.is_listening:
-        return None
     found = []
     for state_dir in find_state_dirs(given, endpoint):
         for directory in state_dir.glob(f"{names.HISTORY_PREFIX}*"):

@@ -24,11 +24,11 @@ Fetch = Callable[[Demand], Awaitable[Answer]]
 """Sends the client's request as a GET, with its key."""
 
 
-async def _fetch_now(fetch: Fetch, kind: Kind, model: str | None = None) -> Answer | None:
+async def _fetch_now(fetch: Fetch, kind: Kind, url: str | None = None) -> Answer | None:
     """Wait neither for a lost daemon, nor longer than it takes to notice a frozen one."""
     try:
         async with asyncio.timeout(POLL_TIMEOUT_S):
-            return await fetch(Demand(kind, model, may_wait=False))
+            return await fetch(Demand(kind, may_wait=False, url=url))
     except TimeoutError:
         return None
 
@@ -64,16 +64,15 @@ async def report_health(exchanges: Exchanges, fetch: Fetch) -> Response:
 
 async def merge_models(exchanges: Exchanges, fetch: Fetch) -> Response | None:
     """Return the models of all daemons that respond, or None if any of them has all, or none responds."""
-    statuses = [one.status for one in exchanges.dispatcher.daemons.values() if one.status and one.weight]
-    if len({frozenset(status.models) for status in statuses}) < 2:
+    daemons = exchanges.dispatcher.daemons.values()
+    names_by_url = {one.url: frozenset(one.status.models) for one in daemons if one.status and one.weight}
+    if len(set(names_by_url.values())) < 2:
         return None
     models: dict[str, Any] = {}
-    for status in statuses:
-        if status.models.keys() <= models.keys():
+    for url, names in names_by_url.items():
+        if names <= models.keys():
             continue
-        # Ask for a name that few others have, or one of them could answer in its place.
-        name = min(status.models.keys() - models.keys(), key=lambda name: sum(name in s.models for s in statuses))
-        answer = await _fetch_now(fetch, Kind.QUERY, name)
+        answer = await _fetch_now(fetch, Kind.QUERY, url)
         if answer is None or answer.response.status_code == HTTPStatus.SERVICE_UNAVAILABLE:
             continue
         if answer.response.status_code != HTTPStatus.OK:

@@ -172,7 +172,10 @@ class Forwarding:
 
         reply = Reply(cycle := scope["state"][CYCLE], collect, ErrorFormat.OPENAI)
         exchange = Exchange(self.exchanges, demand, Outgoing("GET", target, make_upstream_headers(scope)), reply)
-        await exchange.run()
+        try:
+            await exchange.run()
+        finally:
+            cycle.message_event.set()  # the reply has cleared it, but it may also have announced the client's body
         if cycle.disconnected:
             raise ClientDisconnect
         response = Response(b"".join(message["body"] for message in messages[1:]), messages[0]["status"])

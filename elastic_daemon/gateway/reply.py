@@ -87,8 +87,6 @@ class Reply:
         while self._messages:
             await self._send(self._messages[0])
             self._messages.popleft()
-        if self.is_ended:
-            cycle.message_event.set()  # it may also have announced a body, which the next reader needs
         return not (self.is_ended or cycle.disconnected)
 
     def _add(self, message: Message) -> None:

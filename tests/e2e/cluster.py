@@ -59,7 +59,9 @@ class Stream:
 
 def log_records(log: str, event: str) -> list[dict[str, Any]]:
     """Return the records of an event in a JSON log. Processes share the log, so one line may hold two records."""
-    return [json.loads(record) for record in re.findall(rf'\{{[^{{}}]*"event": "{event}"[^{{}}]*\}}', log)]
+    fields = r"(?:[^{}]|\{[^{}]*\})*"  # a field may hold flat objects
+    lines = "\n".join(line for line in log.splitlines() if f'"event": "{event}"' in line)
+    return [json.loads(record) for record in re.findall(rf'\{{{fields}"event": "{event}"{fields}\}}', lines)]
 
 
 class Cluster(DaemonProcess):

@@ -34,6 +34,8 @@ def run_events(args: argparse.Namespace) -> int:
     try:
         endpoint.health()
     except DaemonUnreachable as error:
+        if not endpoint.is_stopped:
+            raise
         from elastic_daemon.cli.stored_history import find_history  # slow to import
 
         if (stored := find_history(args.state_dir, endpoint)) is None:

@@ -49,6 +49,8 @@ def _fetch_health(endpoint: DaemonEndpoint, state_dir: Path | None) -> dict[str,
     try:
         return endpoint.health()
     except DaemonUnreachable as error:
+        if not endpoint.is_stopped:
+            raise
         from elastic_daemon.cli.stored_history import find_history  # slow to import
 
         if (stored := find_history(state_dir, endpoint)) is None:

@@ -49,6 +49,7 @@ class Demand:
     body_bytes: int = 0
     is_repeatable: bool = True
     may_wait: bool = True  # for a daemon
+    url: str | None = None  # of the only daemon that may respond
 
 
 class Move(StrEnum):

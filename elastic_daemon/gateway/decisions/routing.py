@@ -16,6 +16,8 @@ MAX_SHARED: Final = 4
 
 def find_capable(daemons: Collection[Daemon], request: Request) -> list[Daemon]:
     """Return the daemons that could serve the request when they were last seen, and have not refused it."""
+    if request.demand.url is not None:
+        return [one for one in daemons if one.url == request.demand.url and one not in request.refused_by]
     if request.demand.kind is Kind.CONTROL:
         return list(daemons)
     known = {one: one.last_status for one in daemons if one.last_status is not None}

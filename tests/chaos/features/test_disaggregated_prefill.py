@@ -44,7 +44,7 @@ def test_steps_are_aborted_while_remote_blocks_are_read(server: StockServer, soc
         assert not cluster.events("rank_excluded")
 
 
-@pytest.mark.newer_vllm(slow=True)
+@pytest.mark.newer_vllm
 def test_decode_survives_the_death_of_a_rank_and_of_the_prefill_server(server: StockServer, socket_dir: Path) -> None:
     tasks = long_tasks(30)
     many, few = tasks[:24], tasks[24:]

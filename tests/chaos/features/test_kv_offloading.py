@@ -28,7 +28,7 @@ def wait_until_blocks_are_trusted(cluster: Cluster) -> None:
         wait_for_check(cluster, rank)
 
 
-@pytest.mark.newer_vllm(slow=True)
+@pytest.mark.newer_vllm
 def test_rank_dies_while_others_load_offloaded_blocks(socket_dir: Path) -> None:
     tasks = long_tasks(24)
     first, second = tasks[:12], tasks[12:]

@@ -83,7 +83,7 @@ def kill(cluster, title):
     os.kill(cluster.find_processes(title)[0], signal.SIGKILL)
 
 
-@pytest.mark.newer_vllm(slow=True)
+@pytest.mark.newer_vllm
 def test_requests_keep_their_version_through_a_replacement_an_unload_and_a_kill(versions, tmp_path):
     first, second = versions
     flags = "--data-parallel-size", "2", *LORA, "--lora-modules", f"initial={first.path}"

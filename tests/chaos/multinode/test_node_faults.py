@@ -22,7 +22,7 @@ def all_serve(cluster: Cluster) -> bool:
     return cluster.health()["status"] == "ok" and len(cluster.active()) == 4
 
 
-@pytest.mark.newer_vllm(slow=True)
+@pytest.mark.newer_vllm
 def test_node_and_link_faults_are_invisible_to_clients(tmp_path: Path, socket_dir: Path) -> None:
     require_namespaces()
     key = make_hosts_key(tmp_path / "hosts.pem")

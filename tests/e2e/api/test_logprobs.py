@@ -52,7 +52,7 @@ async def test_drill_measures_the_rounding_error_of_a_recomputed_token(cluster):
     assert await logprob_checks.measure_logprob_drift(f"{cluster.url}/nothing", decoded) is None
 
 
-@pytest.mark.newer_vllm(slow=True)
+@pytest.mark.newer_vllm
 def test_batch_invariant_logprobs_are_bit_identical_through_a_kill(tmp_path):
     flags = ("--dtype", "bfloat16", "--hf-overrides", '{"num_experts_per_tok": 6}', "--survive-losses", "1")
     flags += ("--max-num-batched-tokens", "32", "--max-num-seqs", "8", "--eplb-config", '{"step_interval": 25}')

@@ -47,7 +47,8 @@ class Shell:
         completions = ".local/share/bash-completion/completions", ".zfunc", ".config/fish/completions"
         for directory in (*completions, "elastic-daemon"):
             (home / directory).mkdir(parents=True)
-        (home / "elastic-daemon.toml").write_text("survive_losses = 2\n")
+        for name in ("elastic-daemon.toml", "settings.toml"):
+            (home / name).write_text("survive_losses = 2\n")
         (home / "elastic-daemon" / "signals.toml").write_text('version = 1\n[xid.79]\nclass = "suspect"\n')
 
     def localize(self, line: str) -> str:

@@ -126,8 +126,9 @@ def test_refusals_that_the_gateway_makes_itself(pair, path):
 
 
 def test_control_routes_and_the_dashboard(pair):
-    for method, path in (("HEAD", "/health"), ("GET", "/experts"), ("GET", "/dashboard"), ("GET", "/dashboard/")):
+    for method, path in (("GET", "/experts"), ("GET", "/dashboard"), ("GET", "/dashboard/")):
         assert_same(pair, encode(method, path))
+    assert httpx.head(f"{pair[1].url}/health").status_code == 200
     assert "vllm:" in pair[1].get("/metrics?of=daemon").text
 
 

@@ -30,7 +30,7 @@ def url(server):
     return server.upload("tiny", {path.name: path.read_bytes() for path in BUNDLED_MODEL.iterdir() if path.is_file()})
 
 
-@pytest.mark.newer_vllm(slow=True)
+@pytest.mark.newer_vllm
 def test_rank_returns_while_the_store_is_down(tmp_path, server, url):
     flags = *FLAGS, "--restore", "auto", "--download-dir", str(tmp_path / "cache"), "--served-model-name", "tiny-moe"
     with Cluster(tmp_path / "run", url, *flags, env=server.environment | {"ELASTIC_LOG_LEVEL": "debug"}) as cluster:

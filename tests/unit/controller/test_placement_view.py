@@ -141,15 +141,15 @@ async def test_recoveries(plane: FakeControlPlane, client: httpx.AsyncClient) ->
             "tokens": {"restored": 0, "recomputed": 0},
             "active": 3,
             "ended": "2001-09-09T01:46:40.000+00:00",
-            "fault": False,
+            "fault": True,
         }
     ]
 
 
 def test_last_fault_stays_in_view_after_the_rejoin():
     history = RecoveryHistory()
-    history.record(RecoveryReport(2, RecoveryKind.SHRINK, (1,), "hung", {}, None, has_fault=True), 1, 1e9)
-    history.record(RecoveryReport(3, RecoveryKind.GROW, (1,), "rank 1 joins", {}, None), 2, 1e9 + 1)
+    history.record(RecoveryReport(2, RecoveryKind.SHRINK, (1,), "hung", {}, None), 1, 1e9)
+    history.record(RecoveryReport(3, RecoveryKind.GROW, (1,), "rank 1 joins", {}, None, has_fault=False), 2, 1e9 + 1)
     assert (history.latest["last_fault"]["cause"], history.latest["last_recovery"]["epoch"]) == ("hung", 3)
 
 

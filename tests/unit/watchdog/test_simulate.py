@@ -69,6 +69,7 @@ FAULTS = {
     "nvlink-down --link 3": "NVLink down: 3",
     "nvlink-errors": "NVLink errors",
     "fabric": "fabric unhealthy",
+    "pcie-width --lanes 4": "PCIe width 4",
     "pcie-replays --count 9": "9 PCIe replays",
 }
 
@@ -94,7 +95,7 @@ def test_xid_does_not_change_the_gpu_state(simulator: Simulator, run: Run) -> No
 
 
 def test_every_command_is_covered() -> None:
-    commands = {command.split()[0] for command in FAULTS} | {"list", "xid", "replace", "heal"}
+    commands = {command.split()[0] for command in FAULTS} | {"list", "xid", "replace", "heal", "repair-hook"}
     subparsers = argparse.ArgumentParser().add_subparsers()
     parser = add_simulate_parser(subparsers)
     (action,) = (action for action in parser._actions if isinstance(action, argparse._SubParsersAction))

@@ -73,7 +73,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         p.CheckRequested(1),
         p.GroupProgress(0.5, 100, 3),
         f.SettingsApplied(),
-        f.FrontendStats(3, {0: 1, 2: 2}, 4, "the queue is full", (0.25, 1.0)),
+        f.FrontendStats(3, {0: 1, 2: 2}, 4, "the queue is full", ((0.25, 1), (1.0, 3))),
         f.FrontendStats(9, {0: 9}, 0, None, (), load=p.LoadSampled(1, 4, 9, 4, 5, 1, 0.5, 0.25, 1.5, 0.02)),
         f.RequestsLost(2, "no capacity"),
         f.ResponsesListed(1, 2, ("cmpl-a",), complete=True),

@@ -3,6 +3,7 @@
 import dataclasses
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -217,12 +218,9 @@ GPUS: list[dict[str, Any]] = [
 async def test_gpu_list_is_dispatched(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
     assert (await client.put("/watchdog/gpus", json={"gpus": GPUS})).status_code == 204
     assert (await client.put("/watchdog/gpus", json={"gpus": []})).status_code == 204
-    assert supervisor.dispatched == [
-        p.GpusSeen(
-            (p.GpuSeen("GPU-a", True), p.GpuSeen("GPU-b", False, "xid 79: gone"), p.GpuSeen("GPU-c", True, "hot"))
-        ),
-        p.GpusSeen(tuple(p.GpuSeen(gpu["uuid"], False, REASON_NOT_LISTED) for gpu in GPUS)),
-    ]
+    listed = tuple(p.GpuSeen(g["uuid"], g["fit"], g["reason"], verdict=p.VerdictKind(g["verdict"])) for g in GPUS)
+    vanished = tuple(replace(gpu, fit=False, reason=REASON_NOT_LISTED) for gpu in listed)
+    assert supervisor.dispatched == [p.GpusSeen(listed), p.GpusSeen(vanished)]
 
 
 @pytest.mark.parametrize(
