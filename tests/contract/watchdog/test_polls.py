@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from itertools import groupby
 
 import pytest
 
@@ -42,7 +43,7 @@ def polls(directory, *steps, before=""):
 
 
 def verdicts(directory, sent):
-    """Return all verdicts that result from one poll per second."""
+    """Return each change of verdict that results from one poll per second."""
     tracker = HealthTracker(load_signal_table(), VerdictPolicy(), Mode.ACT, StateStore.load(directory / "state"))
     issued = []
     for now, readings in enumerate(sent):
@@ -50,7 +51,7 @@ def verdicts(directory, sent):
             tracker.gpu_record(gpu).observer.observe(reading, now)
         tracker.correlate_gpus(tracker.gpus, now)
         issued += [update.verdict for update in tracker.evaluate(now, 1e9 + now)]
-    return issued
+    return [verdict for verdict, _ in groupby(issued)]
 
 
 @pytest.mark.parametrize("burst", ["sim.pcie_replays(1, 600)", "sim.nvlink_errors(1, 0, 5000)"])

@@ -9,6 +9,7 @@ import pytest
 
 from tests.contract.watchdog import test_nvml, test_reading, test_stalls
 from tests.contract.watchdog.fake_daemon import Watchdog, until, watching_quickly
+from tests.unit.watchdog.policy import test_partial_faults
 from watchdog.policy.signals import SignalClass, load_signal_table
 from watchdog.simulator import Simulator, Throttle
 
@@ -77,10 +78,15 @@ TESTED_ELSEWHERE = {
     "driver_wedged": test_nvml.test_wedged_gpu_is_excluded_within_two_seconds_and_others_are_still_polled,
     "driver_slow": test_nvml.test_slow_driver_is_suspect_only,
     "driver_stalled": test_stalls.test_driver_wide_stall_removes_no_gpu,
+    **dict.fromkeys(
+        ("nvlink_missing", "pcie_narrow", "fabric_not_joined", "fabric_degraded"),
+        test_partial_faults.test_a_gpu_that_never_worked_fully_is_suspect,
+    ),
 }
-"""Signals with their own tests, because recovering from them takes long."""
+"""Signals with their own tests, because they take long to appear or to recover from."""
 
-NON_DRIVER_SIGNALS = {"hung", "straggler", "nccl_async_error", "repeat_offender", "quarantine"}
+HISTORY_SIGNALS = {"repeat_offender", "quarantine", "repair_pending", "repair_failed"}
+NON_DRIVER_SIGNALS = {"hung", "straggler", "nccl_async_error", *HISTORY_SIGNALS}
 ALL_XIDS_GPU = len(CASES)
 """The index of the GPU after those of the cases."""
 

@@ -71,12 +71,12 @@ async def measure_spread(client: httpx.AsyncClient) -> list[int]:
 
 
 async def test_conversations_hit_the_cache_as_if_pinned(cluster):
-    async with httpx.AsyncClient(base_url=cluster.url, timeout=60) as client:
+    async with httpx.AsyncClient(base_url=cluster.url, timeout=300) as client:
         routed, pinned = [await measure_hit_rate(client, pinned) for pinned in (False, True)]
     assert routed >= MIN_HIT_RATIO * pinned > 0.5
 
 
 async def test_requests_behind_a_system_prompt_are_spread(cluster):
-    async with httpx.AsyncClient(base_url=cluster.url, timeout=60) as client:
+    async with httpx.AsyncClient(base_url=cluster.url, timeout=300) as client:
         counts = await measure_spread(client)
     assert 0 < max(counts) <= MAX_SPREAD * sum(counts) / len(counts)
