@@ -116,7 +116,7 @@ for stage in "${stages[@]}"; do
   if [[ "$stage" =~ e2e|chaos ]]; then selection=${daemon_markers:-$markers}; fi
   if [[ "$stage" == simulated_cuda ]]; then
     # The stand-ins take effect on import, so pytest starts a fork server of its own.
-    selection="" environment=(-u TESTS_FORK_SERVER SIMULATED_CUDA=1)
+    selection=${not_slow# and } environment=(-u TESTS_FORK_SERVER SIMULATED_CUDA=1)
   fi
   if [[ "$selection" =~ ^(newer_vllm|smoke) ]]; then
     # Collect only the files that use the marker: it is faster, and some others import what a newer vLLM no longer has.

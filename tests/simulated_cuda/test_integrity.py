@@ -6,6 +6,7 @@ import signal
 from pathlib import Path
 
 import httpx
+import pytest
 
 from bench.lib.log_errors import INTEGRITY_ALARMS
 from elastic_daemon.wire.corruption_fault import Corruption, fault_environment
@@ -53,6 +54,7 @@ def test_ranks_that_fail_the_self_test_serve_with_ranks_that_pass(socket_dir: Pa
         assert [len(cluster.events(alarm)) for alarm in INTEGRITY_ALARMS] == [1, 0, 0]
 
 
+@pytest.mark.slow
 def test_rank_has_no_checks_if_one_shard_fails_the_self_test(socket_dir: Path) -> None:
     flags = ("--data-parallel-size", "2", "--tensor-parallel-size", "2")
     env = {SELF_TEST_FAULTS_VARIABLE: json.dumps({"1.1": "blind"})}
@@ -61,6 +63,7 @@ def test_rank_has_no_checks_if_one_shard_fails_the_self_test(socket_dir: Path) -
         assert_correct_output(cluster, max_tokens=8, prompts=PROMPTS[:4])
 
 
+@pytest.mark.slow
 def test_nan_fails_the_request_with_the_checks_off(socket_dir: Path) -> None:
     flags = ("--data-parallel-size", "1", "--integrity-checks", "off")
     with SimulatedCudaCluster(socket_dir / "run", *flags, env=fault_environment(socket_dir)) as cluster:

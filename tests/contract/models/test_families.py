@@ -12,7 +12,7 @@ from elastic_daemon.checkpoint.size.kv_cache import estimate_kv_cache
 from tests.contract.models.families import FAMILIES
 from tests.support import fork_server
 
-pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.contract, pytest.mark.timeout(900)]
 
 LOGPROB_TOLERANCE = 1e-5
 """MLA sums in a different order when the batch changes."""

@@ -24,7 +24,7 @@ from tests.contract.rank.same_outputs import assert_same
 from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, RANKS, dtype, run_for_results
 from tests.support import fork_server
 
-pytestmark = [pytest.mark.long, pytest.mark.contract, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.contract, pytest.mark.timeout(900)]
 
 SERVED = [name for name, family in FAMILIES.items() if not family.refused]
 SHARDS = 2
@@ -52,7 +52,6 @@ def test_all_served_architectures_can_be_compared() -> None:
 
 
 @pytest.mark.parametrize("family", COMPARED)
-@pytest.mark.slow
 def test_two_ranks_match_stock_vllm(answers: dict[str, Any], family: str) -> None:
     result = answers[f"{family}:{SHARDS}"]
     assert "failed" not in result, result
