@@ -222,6 +222,8 @@ class DaemonEndpoint:
             hint = "it may require a client certificate (--ssl-cert-reqs): pass one with --cert and --cert-key"
         elif mutating and (_is_closed_by_server(error) or isinstance(error, httpx.ReadTimeout)):
             hint = "the request may have been accepted: check `elastic-daemon status` before you retry"
+        elif isinstance(error, httpx.ReadTimeout):
+            hint = "it accepts connections, so it is frozen or overloaded: look at its processes and its log"
         addresses = self.address
         if self.also_tried is not None:
             addresses += f" or {http_socket_path(self.also_tried)}"

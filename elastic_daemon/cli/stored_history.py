@@ -54,7 +54,8 @@ def find_history(given: Path | None, endpoint: DaemonEndpoint) -> StoredHistory 
     if not found:
         return None
     _, directory, last_exit = max(found, key=lambda one: one[:2])
-    health, events = _read(directory / names.STATUS_FILE), _read(directory / names.EVENTS_FILE)
+    served = directory if (directory / names.EVENTS_FILE).exists() else names.previous_history_dir(directory)
+    health, events = _read(served / names.STATUS_FILE), _read(served / names.EVENTS_FILE)  # a failed start has none
     return StoredHistory(last_exit, health.get("health", {}), events.get("events", []))
 
 

@@ -110,7 +110,9 @@ class Membership:
         record = self._records[rank]
         if state not in TRANSITIONS[record.state] or state is RankState.STARTING:  # a start needs a new incarnation
             raise IllegalTransition(f"rank {rank}: {record.state} -> {state}")
-        return self._put(replace(record, state=state, since=now, reason=reason))
+        return self._put(
+            replace(record, state=state, since=record.since if state is record.state else now, reason=reason)
+        )
 
     def _put(self, record: RankRecord) -> RankRecord:
         self.revision += 1

@@ -5,6 +5,7 @@ import json
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from starlette.requests import Request
@@ -28,7 +29,7 @@ class GatewayEvents:
         self._record = SharedRecord()
         self._states: dict[str, tuple[str, float]] = {}
         self._counts: dict[str, Counter[str]] = {}
-        self._held = 0
+        self._held_since: float | None = None
 
     def after(self, event_id: int) -> list[dict[str, Any]]:
         """A future id is a daemon's or an earlier gateway's, and returns all."""
@@ -53,10 +54,17 @@ class GatewayEvents:
             for reason, count in (counts - self._counts.get(name, counts)).items():
                 self._add(name, count=count, reason=reason)
             self._counts[name] = counts
-        held, was_holding = int(values["requests_held",]), bool(self._held)
-        if bool(held) != was_holding:
+        held, now = int(values["requests_held",]), time.monotonic()
+        if held and self._held_since is None:
+            self._held_since = now
             self._add("requests_held", count=held)
-        self._held = held
+        elif not held and self._held_since is not None:
+            self._add("requests_held", count=0, seconds=round(now - self._held_since, 1))
+            self._held_since = None
+
+    def find_last_hold(self) -> dict[str, Any] | None:
+        last = next((event for event in reversed(self.after(0)) if "seconds" in event), None)
+        return last and {"ended": datetime.fromtimestamp(last["time"], UTC).isoformat(), "seconds": last["seconds"]}
 
     def respond(self, request: Request, should_end: Callable[[], bool]) -> Response:
         try:

@@ -76,6 +76,11 @@ class Exchanges:
         self.dispatcher.tick(now)
         self.act()
 
+    def end_subscriptions(self) -> None:
+        """A daemon's `/events` never ends by itself, and would keep the gateway from stopping."""
+        for exchange in self.running.values():
+            exchange.end_subscription()
+
     def act(self) -> None:
         """Call this after telling the dispatcher anything."""
         for action in self.dispatcher.take_actions():
@@ -201,6 +206,14 @@ class Exchange:
             fields = {"request_id": self.request_id or None, "sent_bytes": self._reply.sent_bytes}
             log.info("request_moved", upstream=move.daemon.url, reason=move.reason.value, **fields)
 
+    def end_subscription(self) -> bool:
+        """End an event stream, if this is one. Its readers reconnect, and would take an error for an event."""
+        is_subscription = self._request.demand.kind is Kind.CONTROL and self._reply.is_stream
+        if is_subscription and not self._reply.is_ended:
+            self._dispatcher.on_ended(self._request)
+            self._reply.end()
+        return is_subscription
+
     def refuse(self) -> None:
         assert self._refusal is not None
         self.status = self._refusal[0]
@@ -208,6 +221,8 @@ class Exchange:
 
     def fail(self, loss: Loss, message: str) -> None:
         message += f": {self._mismatch}" if loss in (Loss.MISMATCH, Loss.NO_UPSTREAM) and self._mismatch else ""
+        if self.end_subscription():
+            return
         if self._request.demand.kind is Kind.GENERATION:
             self._shared.metrics.count("requests_lost_total", loss)
             fields = {"request_id": self.request_id or None, "sent_bytes": self._reply.sent_bytes}

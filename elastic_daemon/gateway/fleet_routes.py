@@ -4,15 +4,20 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
 from elastic_daemon.gateway.decisions.fleet import assess_fleet, describe_state
 from elastic_daemon.gateway.decisions.protocol import Daemon, Demand, Kind
+from elastic_daemon.gateway.events import GatewayEvents
 from elastic_daemon.gateway.exchange import Exchanges
 from elastic_daemon.gateway.metrics import sum_by_reason
 from elastic_daemon.gateway.upstreams import POLL_TIMEOUT_S
+
+INCIDENTS: Final = {"last_fault": "ended", "last_exit": "time"}
+"""The fields of `/health` that show the latest of all daemons, each with its field for the time."""
 
 
 class Answer(NamedTuple):
@@ -33,19 +38,25 @@ async def _fetch_now(fetch: Fetch, kind: Kind, url: str | None = None) -> Answer
         return None
 
 
-async def report_health(exchanges: Exchanges, fetch: Fetch) -> Response:
-    """Return one daemon's `/health` with the status of the fleet. That daemon decides whether the key shows more."""
-    answer, body = await _fetch_now(fetch, Kind.CONTROL), dict[str, Any]()
-    if answer is not None and answer.response.headers.get("content-type") == "application/json":
-        body = parsed if "status" in (parsed := json.loads(bytes(answer.response.body))) else {}
-    daemons, values = exchanges.dispatcher.daemons.values(), exchanges.metrics.read()
+def _parse_health(answer: Answer | None) -> dict[str, Any]:
+    is_json = answer is not None and answer.response.headers.get("content-type") == "application/json"
+    body: dict[str, Any] = json.loads(bytes(answer.response.body)) if answer and is_json else {}
+    return body if "status" in body else {}
+
+
+async def report_health(exchanges: Exchanges, events: GatewayEvents, fetch: Fetch) -> Response:
+    """Return one daemon's `/health` with the status of the fleet. Each daemon decides whether the key shows more."""
+    daemons = list(exchanges.dispatcher.daemons.values())
+    asked = [one.url for one in daemons if one.is_reachable and len(daemons) > 1]
+    answer, *others = await asyncio.gather(*(_fetch_now(fetch, Kind.CONTROL, url) for url in (None, *asked)))
+    body, bodies = _parse_health(answer), dict(zip(asked, map(_parse_health, others), strict=True))
+    values = exchanges.metrics.read()
     status, reason = assess_fleet(daemons, held := int(values["requests_held",]))
     own_status = body.get("status", "ok") if len(daemons) == 1 else "ok"
     if own_status != "ok" and (own_status, status) != ("degraded", "unavailable"):
         status, reason = own_status, ""  # the only daemon knows better, unless it serves and the gateway cannot use it
     if body.keys() != {"status"}:
-        shown = answer.daemon.url if body and answer and answer.daemon else None
-        own_reason = body.get("reason") and (body["reason"] if len(daemons) == 1 else f"{shown}: {body['reason']}")
+        own_reason = body.get("reason") if len(daemons) == 1 else None
         body["reason"] = "; ".join(filter(None, (reason, exchanges.dispatcher.names.warning, own_reason)))
         rows = [
             {
@@ -53,12 +64,16 @@ async def report_health(exchanges: Exchanges, fetch: Fetch) -> Response:
                 "state": describe_state(one),
                 "weight": one.weight,
                 "in_flight": int(values["upstream_requests_in_flight", one.url]),
-                "reason": None if one.status else one.problem,
+                "reason": bodies.get(one.url, {}).get("reason") or (None if one.status else one.problem),
             }
             for one in daemons
         ]
+        for name, time_field in INCIDENTS.items():
+            if found := [one[name] | {"daemon": url} for url, one in bodies.items() if one.get(name)]:
+                body[name] = max(found, key=itemgetter(time_field))
+        shown = answer.daemon.url if "status" in body and answer and answer.daemon else None
         counts = {name: sum_by_reason(values, f"requests_{name}_total").total() for name in ("moved", "lost")}
-        body["gateway"] = {"daemons": rows, "shown": shown, "held": held, **counts}
+        body["gateway"] = {"daemons": rows, "shown": shown, "held": held, "last_hold": events.find_last_hold()} | counts
     return JSONResponse(body | {"status": status}, 200 if status in ("ok", "degraded", "recovering") else 503)
 
 

@@ -19,6 +19,7 @@ from elastic_daemon.api.route_policy import ErrorFormat, RoutePolicy, get_route_
 from elastic_daemon.gateway.config import GatewayConfig
 from elastic_daemon.gateway.decisions.protocol import Demand, Kind
 from elastic_daemon.gateway.demand import Conversations, read_fields, read_name
+from elastic_daemon.gateway.events import GatewayEvents
 from elastic_daemon.gateway.exchange import Exchange, Exchanges, Outgoing
 from elastic_daemon.gateway.fleet_routes import Answer, merge_models, report_health
 from elastic_daemon.gateway.headers import make_upstream_headers
@@ -39,11 +40,12 @@ MODELS_PATH, RESPONSES_PATH = "/v1/models", "/v1/responses/"
 class Forwarding:
     """`root_path` is that of the daemons, and may be replaced."""
 
-    def __init__(self, config: GatewayConfig, metrics: Metrics) -> None:
+    def __init__(self, config: GatewayConfig, metrics: Metrics, events: GatewayEvents) -> None:
         uploads, running, self.stranger_bytes = divide_memory(config.max_memory_bytes, config.max_body_bytes)
         self.exchanges = Exchanges(config, metrics, Retention(running))
         self.uploads = BodyBudget(uploads, copies=1)
         self.root_path: str | None = None
+        self._events = events
         self.in_flight, self._has_own_probes = 0, config.has_own_probes
         self._metrics, self._keys, self._conversations = metrics, KnownKeys(self.stranger_bytes), Conversations()
 
@@ -85,7 +87,7 @@ class Forwarding:
         if is_mutating_request(method, path) and len(daemons) > 1:  # no gateway could change all of them or none
             raise RejectedError(bad_request("this gateway has several daemons: send the change to each of them"))
         if path == "/health" and method in SAFE_METHODS and self._has_own_probes:
-            health = await report_health(self.exchanges, partial(self._fetch, scope, b"/health"))
+            health = await report_health(self.exchanges, self._events, partial(self._fetch, scope, b"/health"))
             return await health(scope, receive, send)
         if _may_upload_much(headers) and not self._is_trusted(credentials):
             check = await self._check_key(credentials, scope)

@@ -38,7 +38,7 @@ ABORT_TIMEOUT_S: Final = 2.0
 class GatewayServer:
     def __init__(self, config: GatewayConfig, metrics: Metrics, upstreams: UpstreamList, events: GatewayEvents) -> None:
         self._config, self._metrics, self._upstreams, self._events = config, metrics, upstreams, events
-        self._forwarding = Forwarding(config, metrics)
+        self._forwarding = Forwarding(config, metrics, events)
         self._exchanges = self._forwarding.exchanges
         self._routes = OwnRoutes(self._forwarding, config, metrics, upstreams, events, self._refresh, TICK_S)
         self._listing_serial = -1
@@ -92,6 +92,8 @@ class GatewayServer:
             before = time.monotonic()
             await asyncio.sleep(TICK_S)
             self._refresh()
+            if self._routes.is_stopping:
+                self._exchanges.end_subscriptions()
             self._exchanges.tick(dispatcher.now + min(time.monotonic() - before, 2 * TICK_S))
             connections = cast(set[BoundedHttpProtocol], self._server.server_state.connections)
             limit_unfinished_headers(connections, self._forwarding.stranger_bytes)
@@ -116,7 +118,7 @@ class GatewayServer:
             app = SizeLimitMiddleware(self._routes, self._config.max_body_bytes)
             self._app = AccessLog(add_edge_middleware(app, edge), None)
         metrics.set(forwarding.in_flight, "requests_in_flight")
-        metrics.set(len(dispatcher.held), "requests_held")
+        metrics.set(dispatcher.count_waiting(), "requests_held")
         metrics.set(self._exchanges.memory.used + forwarding.uploads.used, "memory_bytes")
         for daemon in dispatcher.daemons.values():
             metrics.set(daemon.in_flight, "upstream_requests_in_flight", daemon.url)

@@ -88,7 +88,7 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
         return Group(_render_header(body), Text("for details, set ELASTIC_API_KEY to one of the daemon's keys"))
     parts: list[Text | Table] = [_render_header(body)]
     if gateway := body.get("gateway"):
-        parts += _render_gateway(gateway)
+        parts += _render_gateway(gateway, now)
     if "model" in body:
         parts.append(_render_summary(body))
     if version := body.get("version"):
@@ -105,12 +105,17 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
         parts += (Text(f"{gpu} is {state}: {why}", "yellow") for gpu, why in body.get(f"gpus_{state}", {}).items())
     if fault := body.get("last_fault"):
         pause = f"{format_time(fault['ended'], now)}, clients waited {fault['seconds']['total']:.2f} s"
-        parts.append(Text(f"last fault: {pause}: {fault['cause']}", "yellow"))
+        parts.append(Text(f"last fault{_name_daemon(fault)}: {pause}: {fault['cause']}", "yellow"))
     if report := body.get("last_recovery"):
         parts.append(Text(f"last recovery: {format_recovery(report)}"))
     if last_exit := body.get("last_exit"):
-        parts.append(Text(f"last exit: {format_exit(last_exit, now)}", "" if last_exit["code"] == 0 else "yellow"))
+        style = "" if last_exit["code"] == 0 else "yellow"
+        parts.append(Text(f"last exit{_name_daemon(last_exit)}: {format_exit(last_exit, now)}", style))
     return Group(*parts)
+
+
+def _name_daemon(incident: Mapping[str, Any]) -> str:
+    return f" of {incident['daemon']}" if "daemon" in incident else ""
 
 
 def _render_header(body: Mapping[str, Any]) -> Text:
@@ -118,7 +123,7 @@ def _render_header(body: Mapping[str, Any]) -> Text:
     return line.append(f": {body['reason']}", style="default not bold") if body.get("reason") else line
 
 
-def _render_gateway(gateway: Mapping[str, Any]) -> list[Text | Table]:
+def _render_gateway(gateway: Mapping[str, Any], now: datetime) -> list[Text | Table]:
     table = Table("daemon", "state", "weight", "in flight", "reason", box=None, pad_edge=False, header_style="bold")
     for row in gateway["daemons"]:
         state = Text(row["state"], style=STATUS_STYLES.get(row["state"], BAD_STYLE))
@@ -126,6 +131,8 @@ def _render_gateway(gateway: Mapping[str, Any]) -> list[Text | Table]:
             Text(row["url"]), state, f"{row['weight']:g}", str(row["in_flight"]), Text(_or_dash(row["reason"]))
         )
     counts = Text(f"requests: {gateway['held']} held now; {gateway['moved']} moved and {gateway['lost']} lost so far")
+    if hold := gateway["last_hold"]:
+        counts.append(f"\nlast hold: {format_time(hold['ended'], now)}, for {hold['seconds']:g} s")
     return [table, counts, *([Text(f"\ndaemon {gateway['shown']}:", "bold")] if gateway["shown"] else ())]
 
 

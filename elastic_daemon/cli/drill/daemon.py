@@ -286,6 +286,8 @@ async def attach_or_start(
                     yield started
                 return
             daemon.url = await daemon.find_url()
+        elif len((await daemon.health()).get("gateway", {}).get("daemons", ())) > 1:
+            raise ConfigError(f"{endpoint.url} is a gateway with several daemons: give --url of the one to drill")
         for flag, value in (("--ranks", ranks), ("--integrity-checks", integrity_checks)):
             if value is not None:
                 raise ConfigError(

@@ -192,6 +192,10 @@ class Dispatcher:
         for request in tuple(self._requests):
             self._end(Fail(request, Loss.SHUTDOWN, "the gateway has stopped"))
 
+    def count_waiting(self) -> int:
+        """Count the held requests, and those whose daemon has stopped working on them."""
+        return sum(self.is_waiting(one) for one in self._requests if one.demand.kind is not Kind.CONTROL)
+
     def is_waiting(self, request: Request) -> bool:
         """Return whether no daemon works on the request."""
         return request.attempt is None or self.now - request.progress_at >= self._timeouts.silence_s / 2
@@ -342,7 +346,7 @@ class Dispatcher:
         # If a daemon has recovered from the request's last stay, the request may itself take long steps.
         doublings = request.stalls[daemon] if self._is_working(daemon) else 0
         request.attempt = Attempt(daemon, self.now, self.now, self._timeouts.silence_s * 2**doublings)
-        daemon.in_flight += 1
+        daemon.in_flight += request.demand.kind is not Kind.CONTROL
         daemon.conversations[request.demand.conversation] += 1
         self._trials.on_opened(request)
         self._actions.append(Open(request, request.attempt))
@@ -359,7 +363,7 @@ class Dispatcher:
         daemon, conversation = attempt.daemon, request.demand.conversation
         if request.has_begun and attempt.has_worked:
             request.computed_by[daemon] = self.now
-        daemon.in_flight -= 1
+        daemon.in_flight -= request.demand.kind is not Kind.CONTROL
         daemon.conversations[conversation] -= 1
         if not daemon.conversations[conversation]:
             del daemon.conversations[conversation]

@@ -1,7 +1,10 @@
 """Daemons that differ behind one gateway, and a rollout from one to another."""
 
+import json
 import shutil
 import signal
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
@@ -29,7 +32,7 @@ def fleet(tmp_path_factory):
     lora = "--enable-lora", "--lora-modules", f"sql={write_adapter(directory / 'sql', 1)}", "--max-model-len", "400"
     with (
         start_daemon(directory, "a", *ONE_RANK, env=STORE) as a,
-        start_daemon(directory, "b", *ONE_RANK, *lora, env=STORE) as b,
+        start_daemon(directory, "b", *ONE_RANK, *lora, env=STORE | {"ELASTIC_RESTORE": "auto"}) as b,
         Gateway(directory, a.url, b.url, "--workers", "2") as gateway,
     ):
         yield a, b, gateway.wait_until_ready(2)
@@ -101,6 +104,8 @@ def test_the_gateway_speaks_for_all_daemons(fleet):
     gateway.wait_for(lambda: gateway.get("/health").json()["status"] == "ok")
     refused = httpx.post(f"{gateway.url}/scale_elastic_ep", json={"new_data_parallel_size": 1})
     assert refused.status_code == 400 and not gateway.count("requests_refused_total")
+    drill = subprocess.run([sys.executable, "-m", "elastic_daemon.cli", "drill", "--url", gateway.url], timeout=60)
+    assert drill.returncode == 2
     signal_all(frozen := processes_of(b), signal.SIGSTOP)
     try:
         assert [model["id"] for model in gateway.get("/v1/models").json()["data"]] == ["tiny-moe"]
@@ -112,6 +117,28 @@ def test_the_gateway_speaks_for_all_daemons(fleet):
     assert "sql" in health["reason"] and health["gateway"]["shown"] == a.url
     assert states_in(health["gateway"]["daemons"]) == {(a.url, "ok"), (b.url, "unreachable")}
     gateway.wait_for(lambda: gateway.get("/health").json()["status"] == "ok")
+
+
+def test_the_gateway_names_the_daemon_of_the_last_fault(fleet):
+    _, b, gateway = fleet
+    b.kill(0)
+    gateway.wait_for(lambda: gateway.get("/health").json().get("last_fault"))
+    health = gateway.wait_until_ready(2).get("/health").json()
+    assert health["last_fault"]["daemon"] == b.url != health["gateway"]["shown"]
+
+
+def test_a_subscription_to_the_only_daemon_gets_only_events_and_delays_no_stop(fleet, tmp_path):
+    a = fleet[0]
+    with Gateway(tmp_path, a.url) as gateway:
+        for end in (lambda: signal_all(a.find_processes("front end"), signal.SIGKILL), gateway.process.terminate):
+            url, headers = f"{gateway.wait_until_ready().url}/events", {"accept": "text/event-stream"}
+            with httpx.stream("GET", url, headers=headers, timeout=60) as response:
+                events = (json.loads(line[5:]) for line in response.iter_lines() if line.startswith("data:"))
+                next(events)
+                end()
+                assert all("time" in event for event in events)
+        assert gateway.process.wait(60) == 0
+    fleet[2].wait_until_ready(2)
 
 
 def states_in(rows):

@@ -45,7 +45,7 @@ def test_only_listed_transitions_are_allowed(old: RankState, new: RankState) -> 
         assert ranks[0].state is old
     else:
         record = ranks.transition(0, new, now=2.0, reason="because")
-        assert (record.state, record.since, record.reason) == (new, 2.0, "because")
+        assert (record.state, record.since, record.reason) == (new, 1.0 if new is old else 2.0, "because")
 
 
 @pytest.mark.parametrize("state", list(RankState))

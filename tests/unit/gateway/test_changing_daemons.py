@@ -94,3 +94,12 @@ def test_requests_wait_for_as_long_as_a_start_takes_unless_it_has_failed(dispatc
         dispatcher.tick(now)
     poll(dispatcher, "old", {"sql": "v1"})
     assert (request.attempt is None) == has_failed_to_start
+
+
+def test_a_request_on_a_frozen_daemon_counts_as_waiting(dispatcher):
+    dispatcher.set_daemons({"old": 1})
+    for kind in (Kind.GENERATION, Kind.CONTROL):
+        dispatcher.on_arrived(Request(Demand(kind)))
+    assert (dispatcher.count_waiting(), dispatcher.daemons["old"].in_flight) == (0, 1)
+    dispatcher.tick(300)
+    assert dispatcher.count_waiting() == 1

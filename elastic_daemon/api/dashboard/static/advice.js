@@ -17,7 +17,7 @@ export const STATUS_STYLES = {
 };
 
 const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-const sentence = (text) => (text ? capitalize(text) + (/[.!?]$/.test(text) ? "" : ".") : "");
+const sentence = (text) => (text ? (/^https?:/.test(text) ? text : capitalize(text)) + (/[.!?]$/.test(text) ? "" : ".") : "");
 const ranksAre = (ranks) => `${capitalize(formatRanks(ranks))} ${ranks.length === 1 ? "is" : "are"}`;
 const ranksIn = (health, ...states) => health.ranks.filter((row) => states.includes(row.state)).map((row) => row.rank);
 const startingRanks = (health) => ranksIn(health, "starting", "standby", "joining");
@@ -68,7 +68,7 @@ export function advise(health, { silence = 0, automation = null, lasted = 0 } = 
 
 function adviseGateway({ status, reason, gateway }) {
   const failing = gateway.daemons.filter((one) => one.state !== "ok" && (one.weight || gateway.held)).map((one) => one.url);
-  const text = status === "ok" ? `All daemons with a weight are serving. ${sentence(reason)}`.trim() : sentence(reason).replace(/^Http/, "http");
+  const text = status === "ok" ? `All daemons with a weight are serving. ${sentence(reason)}`.trim() : sentence(reason);
   if (failing.length) return [text, `Run elastic-daemon status on ${list(failing)}.`];
   return [text, reason || gateway.lost ? "See the events below." : "No action needed."];
 }
@@ -76,10 +76,12 @@ function adviseGateway({ status, reason, gateway }) {
 // Keeps the last fault and an unplanned exit in view after the status is "ok" again.
 export function describeIncidents(health, now) {
   const since = (time) => `${ago((now - Date.parse(time)) / 1000)} ago`;
-  const { last_fault: fault, last_exit: exit } = health ?? {};
+  const of = ({ daemon }) => (daemon ? ` of ${daemon}` : "");
+  const { last_fault: fault, last_exit: exit, gateway } = health ?? {};
   return [
-    fault && `Last fault: ${since(fault.ended)}, clients waited ${duration(fault.seconds.total)}: ${fault.cause}.`,
-    exit && exit.code !== 0 && `Last exit: ${since(exit.time)}: ${exit.reason}.`,
+    fault && `Last fault${of(fault)}: ${since(fault.ended)}, clients waited ${duration(fault.seconds.total)}: ${fault.cause}.`,
+    exit && exit.code !== 0 && `Last exit${of(exit)}: ${since(exit.time)}: ${exit.reason}.`,
+    gateway?.last_hold && `The gateway last held requests ${since(gateway.last_hold.ended)}, for ${duration(gateway.last_hold.seconds)}.`,
   ].filter(Boolean).join(" ");
 }
 

@@ -62,7 +62,10 @@ async function refreshHealth() {
   state.pendingSince ||= Date.now();
   const health = await get("health", [200, 503]);
   state.pendingSince = 0;
-  if (health.gateway?.shown !== state.health?.gateway?.shown) groupStale = true;
+  if (health.gateway?.shown !== state.health?.gateway?.shown) {
+    Object.assign(state, { placement: null, recoveries: [], totals: null }); // they were another daemon's
+    groupStale = true;
+  }
   if (health.status !== state.health?.status) state.statusSince = Date.now();
   state.health = health;
   state.lastResponseAt = Date.now();
@@ -200,7 +203,7 @@ function render() {
   setText(byId("state-word"), label);
   setText(byId("state-text"), text);
   setText(byId("state-advice"), advice);
-  setText(byId("doing"), health?.doing && status !== "silent" ? `Now: ${health.doing}` : "");
+  setText(byId("doing"), health?.doing && status !== "silent" && !(health.gateway?.daemons.length > 1) ? `Now: ${health.doing}` : "");
   const [linkText, linkIcon] = describeConnection(silence);
   setText(byId("link-text"), linkText);
   setIcon(byId("link-icon"), linkIcon);
@@ -224,6 +227,7 @@ function showFleet(gateway) {
   byId("fleet").hidden = !gateway;
   for (const part of document.querySelectorAll("[data-daemon]")) part.hidden = gateway?.shown === null;
   if (!gateway) return;
+  byId("experts-title").closest("section").hidden ||= !state.placement;
   setText(byId("fleet-requests"), `Requests: ${gateway.held} held now; ${gateway.moved} moved and ${gateway.lost} lost so far.`);
   setText(byId("fleet-shown"), gateway.shown ? `The figures, ranks, experts and recoveries below are those of ${gateway.shown}.` : "");
   keyed(byId("daemons"), gateway.daemons, JSON.stringify, ({ url, state: word, weight, in_flight: requests, reason }) =>
