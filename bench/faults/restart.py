@@ -22,6 +22,7 @@ from bench.lib.cli import add_count, add_serve_args, log_progress
 from bench.lib.gateway import GatewayProcess, write_key
 from bench.lib.ports import find_free_ports
 from bench.lib.report import Report, Scenario, make_table
+from bench.recovery.stock_restart import measure_stock_start_s
 from elastic_daemon.cli.drill.load import run_stream
 from elastic_daemon.cli.drill.process import DaemonProcess
 from elastic_daemon.cli.drill.report import StreamResult
@@ -45,6 +46,7 @@ class Result:
 @dataclass
 class RestartReport(Report):
     results: dict[str, Result] = field(default_factory=dict)
+    stock_start_s: float | None = None
 
     def tables(self) -> list[Table | str]:
         table = make_table("layout", "tokens/s", "TTFT, ms", "restart, s", "longest wait, s", "lost")
@@ -52,7 +54,7 @@ class RestartReport(Report):
             steady = f"{result.tokens_per_s:.0f}", f"{1e3 * result.ttft_s:.0f}"
             restart = f"{result.restart_s:.1f}", f"{result.longest_wait_s:.1f}", f"{result.lost} of {result.requests}"
             table.add_row(name, *steady, *restart)
-        return [table]
+        return [table, *([f"stock vLLM starts in {self.stock_start_s:.1f} s"] if self.stock_start_s else ())]
 
 
 @contextlib.contextmanager
@@ -127,6 +129,8 @@ async def measure(report: RestartReport, args: argparse.Namespace) -> None:
             report.results[layout] = result = await measure_layout(gateway, daemons, args.tokens, args.seconds)
         if result.lost:
             report.problems.append(f"{layout}: {result.lost} requests were lost")
+    if not args.serve_args:  # the daemon's flags are not vLLM's
+        report.stock_start_s = await measure_stock_start_s(CLIENTS)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

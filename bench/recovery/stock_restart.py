@@ -97,6 +97,16 @@ async def measure_stock_restarts(stock: StockResults, streams: int, tokens: int)
             server.stop()
 
 
+async def measure_stock_start_s(streams: int) -> float:
+    """Return the time of one start. Raise StartError."""
+    with tempfile.TemporaryDirectory() as logs:
+        server = servers.StockServer(SERVER_SPEC, SERVER_CONFIG, Path(logs, "log"))
+        try:
+            return await _measure_startup_s(server, streams)
+        finally:
+            server.stop()
+
+
 async def _measure_startup_s(server: servers.StockServer, streams: int) -> float:
     """Return the time from the server's start until all streams have their first token. Raise StartError."""
     await server.wait_until_healthy()

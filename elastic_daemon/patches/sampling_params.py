@@ -19,7 +19,8 @@ def _skip_if_encodable(verify: Check) -> Check:
 
     def verify_unless_encodable(params: SamplingParams) -> None:
         try:
-            msgspec.msgpack.encode(params.extra_args)
+            values = (params.extra_args or {}).items()  # bytes need no check, and a long context's are large
+            msgspec.msgpack.encode({key: value for key, value in values if not isinstance(value, bytes)})
         except Exception:
             verify(params)  # it decides, and words the error
 

@@ -9,7 +9,6 @@ from elastic_daemon.cluster import compatibility
 from elastic_daemon.errors import ConfigError, explain_import_errors
 from elastic_daemon.head.master.process import SupervisorResources
 from elastic_daemon.head.master.startup import create_master
-from elastic_daemon.head.supervisor.process import run_supervisor  # before any fork, so that each starts at once
 from elastic_daemon.node.processes.startup import reserve_title_space
 from elastic_daemon.settings.resolve import add_config_locations
 from elastic_daemon.settings.sources import LoadedSettings, SettingsSources
@@ -35,6 +34,9 @@ def run_serve(sources: SettingsSources, loaded: LoadedSettings) -> int:
     if settings.hosts_listen is not None:
         compatibility.describe_running()  # a later supervisor could find another version on disk
     master = create_master(settings, supervise)
+    # While the zygote imports vLLM, and before any fork, so that each supervisor starts at once.
+    from elastic_daemon.head.supervisor.process import run_supervisor
+
     warn_if_loopback_in_container(settings, sources.environ)
     return master.run()
 
