@@ -75,7 +75,7 @@ case "$suite" in
     exit 2
     ;;
 esac
-read -ra pytest_args <<<"${PYTEST_ARGS:-}"
+mapfile -t pytest_args < <(xargs -r printf '%s\n' <<<"${PYTEST_ARGS:-}") # xargs honors quotes
 
 for stage in ${STAGES:-}; do
   if [[ " ${ALL_STAGES[*]} " != *" $stage "* ]]; then
@@ -110,7 +110,7 @@ if [[ " ${stages[*]} " =~ \ (contract|e2e|chaos)\  ]]; then
   fork_server=$!
 fi
 
-failed=()
+failed=() has_run=""
 for stage in "${stages[@]}"; do
   paths=("tests/$stage") selection=$markers environment=()
   if [[ "$stage" =~ e2e|chaos ]]; then selection=${daemon_markers:-$markers}; fi
@@ -130,6 +130,7 @@ for stage in "${stages[@]}"; do
   env "${environment[@]}" .venv/bin/python -m "$pytest" --junit-xml="$reports/$stage.xml" "${parallelism[@]}" \
     -m "$selection" "${paths[@]}" "${pytest_args[@]}" || status=$?
   # Status 5 means that no test was selected, which only a filter can excuse.
+  if ((status != 5)); then has_run=1; fi
   if ((status == 5)) && [[ -n "$selection${pytest_args[*]}" ]]; then status=0; fi
   if ((status != 0)); then failed+=("$stage"); fi
   if ((${#failed[@]})) && [[ -z "$keep_going" ]]; then break; fi
@@ -139,5 +140,9 @@ done
 if ((${#failed[@]})); then
   printf '[test] %s FAILED after %d s: %s\n' "$suite" "$SECONDS" "${failed[*]}" >&2
   exit 1
+fi
+if [[ -z "$has_run$keep_going" ]]; then
+  printf '[test] STAGES and PYTEST_ARGS select no test of the suite %s (stages: %s)\n' "$suite" "$suite_stages" >&2
+  exit 2
 fi
 printf '[test] %s passed in %d s\n' "$suite" "$SECONDS"

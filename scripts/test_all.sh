@@ -9,11 +9,11 @@ bash scripts/check.sh || failed+=(checks)
 for suite in fast long slow; do
   SIM_SCHEDULES=1000 ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going "$suite" || failed+=("$suite")
 done
-bash scripts/test.sh multimodal || failed+=(multimodal)
+bash scripts/test.sh --keep-going multimodal || failed+=(multimodal)
 bash scripts/test_oldest_python.sh || failed+=(oldest-python)
 bash scripts/test_newer.sh || failed+=(newer-vllm)
 bash scripts/test_cuda_build.sh || failed+=(cuda-build)
-bash scripts/test.sh serial || failed+=(serial)
+bash scripts/test.sh --keep-going serial || failed+=(serial)
 
 .venv/bin/python -m tests.support.junit_summary .test-reports/*
 if ((${#failed[@]})); then

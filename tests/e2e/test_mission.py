@@ -19,7 +19,7 @@ ELASTIC_EP_FLAGS = """
     --all2all-backend allgather_reducescatter --enable-elastic-ep --elastic-ep-max-dp-size 4 --enable-eplb
     --eplb-config.num_redundant_experts 0 --eplb-config.use_async true --eplb-config.step_interval 300
     --eplb-config.window_size 5 --data-parallel-backend ray --data-parallel-size 3 --data-parallel-size-local 3
-    --api-server-count 1 --disable-access-log-for-endpoints /is_scaling_elastic_ep --enforce-eager --host 0.0.0.0
+    --api-server-count 1 --disable-access-log-for-endpoints /is_scaling_elastic_ep --enforce-eager
 """
 """The flags that vLLM's own test and example of Elastic EP use."""
 

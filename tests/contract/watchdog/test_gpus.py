@@ -115,7 +115,8 @@ def test_daemon_learns_which_gpus_are_fit(tmp_path: Path) -> None:
         sim.lose(0)
 
         def is_gone() -> bool:
-            return harness.seen()[gpus[0]] == p.GpuSeen(gpus[0], False, REASON_NOT_LISTED)
+            gpu = harness.seen()[gpus[0]]
+            return (gpu.fit, gpu.reason) == (False, REASON_NOT_LISTED)
 
         until(is_gone, "a report that the GPU is gone", 10, harness.explain)
         lists = len(harness.supervisor.dispatched)

@@ -141,6 +141,7 @@ def test_no_temporary_directory(clean_environment: pytest.MonkeyPatch) -> None:
         raise FileNotFoundError
 
     clean_environment.setattr("tempfile.gettempdir", no_tempdir)
+    clean_environment.delenv("TMPDIR", raising=False)
     assert default_runtime_dir().parent == Path("/tmp")
 
 

@@ -60,6 +60,7 @@ class Cluster:
         (self.head_dir / "scratch").mkdir(parents=True)
         self.echo = await asyncio.start_unix_server(self._echo, str(self.head_dir / "input.sock"))
         store = await asyncio.start_server(self._echo, "127.0.0.1", 0)
+        self._servers = self.echo, store
         self.store = store.sockets[0].getsockname()
         write_head_file(self.head_dir / "scratch", ("of.the.last.supervisor", 65535), HEAD)
         write_head_file(self.head_dir / "scratch", self.store, HEAD)
@@ -76,6 +77,8 @@ class Cluster:
     async def __aexit__(self, *_: object) -> None:
         await self.proxy.close()
         self.hub.cancel()
+        for closable in (*self._servers, *self.writers):
+            closable.close()
         self.worker_dir.close()
 
     async def _echo(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
