@@ -15,10 +15,10 @@ from typing import Any
 import structlog
 
 from elastic_daemon.errors import ConfigError, StartError
+from elastic_daemon.wire.sockets import BACKLOG
 
 log = structlog.get_logger(__name__)
 
-BACKLOG = 2048
 EXHAUSTED_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 """Errors of accept() after which asyncio retries in one second."""
 ACCEPT_PAUSE_S = 0.9  # just below asyncio's retry delay

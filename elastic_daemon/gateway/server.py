@@ -14,7 +14,7 @@ from elastic_daemon.api.access_log import AccessLog
 from elastic_daemon.api.edge import add_edge_middleware, parse_edge_flags
 from elastic_daemon.api.http_protocol import get_cycle
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, limit_unfinished_headers
-from elastic_daemon.api.listeners import BACKLOG, suppress_accept_tracebacks
+from elastic_daemon.api.listeners import suppress_accept_tracebacks
 from elastic_daemon.api.server import EmbeddedServer, make_server_config
 from elastic_daemon.api.ssl_refresh import reload_certificate, watch_files
 from elastic_daemon.errors import ConfigError
@@ -25,6 +25,7 @@ from elastic_daemon.gateway.metrics import Metrics
 from elastic_daemon.gateway.own_routes import OwnRoutes
 from elastic_daemon.gateway.upstream_list import UpstreamList
 from elastic_daemon.settings.tls import TlsConfig
+from elastic_daemon.wire.sockets import BACKLOG
 
 log = structlog.get_logger(__name__)
 

@@ -6,6 +6,8 @@ import socket
 from collections.abc import Callable
 from typing import Final, Self
 
+from elastic_daemon.wire.sockets import BACKLOG
+
 MAX_PENDING: Final = 128
 """Unfinished handshakes. The oldest makes room, so strangers can use up neither the descriptors nor the places."""
 SILENT_S: Final = 30
@@ -21,7 +23,7 @@ class HandshakeListener[ResultT]:
 
     def __init__(self, address: str, shake: Callable[[socket.socket], ResultT]) -> None:
         self._shake = shake
-        self._listener = socket.create_server((address, 0), backlog=socket.SOMAXCONN)
+        self._listener = socket.create_server((address, 0), backlog=BACKLOG)
         self._listener.setblocking(False)
         with contextlib.suppress(OSError):  # some sandboxes lack it
             self._listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_S)

@@ -15,6 +15,7 @@ import structlog
 
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.node.processes.exit_status import RDMA_PORT_DOWN
+from elastic_daemon.wire.sockets import BACKLOG
 
 log = structlog.get_logger(__name__)
 
@@ -32,8 +33,8 @@ def listen_on_loopback() -> socket.socket:
     is rarely in /etc/hosts, so each new rank and supervisor would wait for DNS.
     """
     if _has_ipv6():
-        return socket.create_server(("::1", 0), family=socket.AF_INET6, backlog=socket.SOMAXCONN)
-    return socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+        return socket.create_server(("::1", 0), family=socket.AF_INET6, backlog=BACKLOG)
+    return socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
 
 
 def _has_ipv6() -> bool:

@@ -35,6 +35,7 @@ from elastic_daemon.node.weight_hashing import WeightHasher
 from elastic_daemon.settings.schema import Device, WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire import node_messages as m
+from elastic_daemon.wire.sockets import BACKLOG
 from elastic_daemon.wire.zygote_messages import (
     AccessResult,
     CheckAccess,
@@ -116,7 +117,7 @@ class Node:
         self.model: ModelInfo | None = None
         self.probe_address: tuple[str, int] | None = None
         if config.address is not None:
-            listener = socket.create_server((config.address, 0), backlog=socket.SOMAXCONN)
+            listener = socket.create_server((config.address, 0), backlog=BACKLOG)
             self.probe_address = listener.getsockname()
             self._tasks.spawn(answer_probes(listener))
         if snapshot is None:

@@ -12,6 +12,7 @@ from elastic_daemon.wire.agent_messages import AgentHello, AgentReport, ToAgent
 from elastic_daemon.wire.codec import MAX_LINE_BYTES, Decoder, InvalidMessage, encode
 from elastic_daemon.wire.frontend_messages import FrontendHello, FrontendReport, ToFrontend
 from elastic_daemon.wire.rank_messages import Call, RankHello, RankReport, Reply, ToRank
+from elastic_daemon.wire.sockets import BACKLOG
 
 CALL_TIMEOUT_S = 60.0
 
@@ -134,7 +135,7 @@ class ControlServer:
         self._writers: set[asyncio.StreamWriter] = set()
 
     async def start(self, path: str) -> None:
-        self._server = await asyncio.start_unix_server(self._on_connection, path, limit=MAX_LINE_BYTES)
+        self._server = await asyncio.start_unix_server(self._on_connection, path, limit=MAX_LINE_BYTES, backlog=BACKLOG)
         os.chmod(path, 0o600)
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -5,6 +5,8 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
+BACKLOG = 4096
+"""Of every listener, because all ranks may connect at once. `socket.SOMAXCONN` is 128 in many builds of Python."""
 ACCEPT_BACKOFF_S = 1.0  # after running out of file descriptors or memory
 
 

@@ -24,6 +24,7 @@ from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.wire.engine_ids import PROMPT_HASHES_CALL_ID, decode_zmq_identity, encode_zmq_identity, first_wave
 from elastic_daemon.wire.frontend_messages import Membership
+from elastic_daemon.wire.sockets import BACKLOG
 
 log = structlog.get_logger(__name__)
 
@@ -42,6 +43,7 @@ class ZmqEngineClient(BaseEngineClient):
         context = zmq.Context(io_threads=2)
         super().__init__(config, hold_timeout_s, context)
         self.ctx = zmq.asyncio.Context(context)
+        context.backlog = self.ctx.backlog = BACKLOG
         # Its queues have no limit, so a send never blocks. pyzmq's asyncio wrapper would triple the cost of each.
         self.input_socket = make_zmq_socket(context, input_address, zmq.ROUTER, bind=True)
         self.input_socket.setsockopt(zmq.ROUTER_MANDATORY, 1)

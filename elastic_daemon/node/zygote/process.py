@@ -123,7 +123,6 @@ class Zygote:
     def _configure(self, request: Configure) -> ModelInfo:
         self._model, self._model_info = configure_model(request, self._packages, self._send)
         # Children share this heap, and garbage collection in them would only copy its pages.
-        gc.collect()
         gc.freeze()
         gc.enable()
         return self._model_info

@@ -233,3 +233,9 @@ async def test_close_disconnects_all_peers(server: Server) -> None:
     assert await child.is_closed()
     with pytest.raises(OSError):
         await server.child()
+
+
+async def test_all_ranks_of_a_large_group_can_connect_at_once(server: Server) -> None:
+    for rank, child in enumerate(await asyncio.gather(*(server.child() for _ in range(288)))):
+        child.send(RankHello(rank, 1, None))
+    assert len({await asyncio.wait_for(server.ranks.peers.get(), 10) for _ in range(288)}) == 288
