@@ -3,6 +3,7 @@
 The head node is a real daemon with two API servers. Worker nodes of eight ranks are simulated, with 256 experts in each
 of 58 layers, and their CPU time is not counted. Neither is that of the API servers or the hub. Clients wait until the
 ranks have resumed and have the moved requests, and then for the first step, whose outputs cost more than usual.
+"Later" is the work that follows while they are served, such as restoring the redundancy.
 """
 
 import argparse

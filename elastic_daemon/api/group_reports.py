@@ -13,6 +13,8 @@ from elastic_daemon.telemetry.events import LineStore
 from elastic_daemon.telemetry.metrics import MOVED_TOKEN_LABELS
 
 MAX_RECOVERIES = 64
+GAP_REPORT_DELAY_S = 0.5
+"""The most by which the front end reports a gap after its end."""
 
 
 class RecoveryHistory:
@@ -36,7 +38,7 @@ class RecoveryHistory:
         ended = datetime.fromtimestamp(ended_at, UTC).isoformat(timespec="milliseconds")
         tokens = Counter(dict.fromkeys(MOVED_TOKEN_LABELS, 0))
         row = {**recovery_to_json(report), "tokens": tokens, "active": active, "ended": ended}
-        self._rows.append(row := row | {"fault": report.has_fault})
+        self._rows.append(row := row | {"fault": report.has_fault, "longest_wait_s": row["seconds"].get("total", 0)})
         oldest = self._rows[0]["epoch"]
         self._row_by_incarnation = {key: old for key, old in self._row_by_incarnation.items() if old["epoch"] >= oldest}
         for incarnation in lost:
@@ -50,6 +52,14 @@ class RecoveryHistory:
             return self._early_tokens[incarnation].update(tokens)
         row["tokens"].update(tokens)
         self._save(row)
+
+    def add_wait(self, seconds: float, now: float) -> None:
+        """Add a client's gap between tokens to the first recovery in it. A moved request can wait beyond the next."""
+        began = now - seconds - GAP_REPORT_DELAY_S
+        row = next((row for row in self._rows if datetime.fromisoformat(row["ended"]).timestamp() >= began), None)
+        if row is not None and seconds > row["longest_wait_s"]:
+            row["longest_wait_s"] = round(seconds, 4)
+            self._save(row)
 
     def discard_tokens(self, incarnations: Iterable[int]) -> None:
         """Forget the tokens of ranks that stay in the group, because their drain was canceled."""
@@ -65,9 +75,11 @@ class RecoveryHistory:
         """The `last_recovery`, `last_shrink`, `last_grow` and `last_fault` of `/health`, as far as they exist."""
         latest = {}
         for row in self._rows:
-            report = {name: value for name, value in row.items() if name not in ("active", "ended", "fault")}
-            if row.get("fault"):
-                latest["last_fault"] = report | {"ended": row["ended"]}
+            report = {
+                name: value for name, value in row.items() if name not in ("active", "ended", "fault", "longest_wait_s")
+            }
+            if row["fault"]:
+                latest["last_fault"] = report | {name: row[name] for name in ("ended", "longest_wait_s")}
             latest["last_recovery"] = report
             if row["kind"] in (RecoveryKind.SHRINK, RecoveryKind.GROW):
                 latest[f"last_{row['kind']}"] = report

@@ -104,7 +104,7 @@ def render_status(body: Mapping[str, Any], now: datetime) -> Group:
     for state in ("out", "suspect"):
         parts += (Text(f"{gpu} is {state}: {why}", "yellow") for gpu, why in body.get(f"gpus_{state}", {}).items())
     if fault := body.get("last_fault"):
-        pause = f"{format_time(fault['ended'], now)}, clients waited {fault['seconds']['total']:.2f} s"
+        pause = f"{format_time(fault['ended'], now)}, clients waited up to {fault['longest_wait_s']:.2f} s"
         parts.append(Text(f"last fault{_name_daemon(fault)}: {pause}: {fault['cause']}", "yellow"))
     if report := body.get("last_recovery"):
         parts.append(Text(f"last recovery: {format_recovery(report)}"))

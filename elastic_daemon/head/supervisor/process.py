@@ -115,7 +115,7 @@ class Supervisor:
             record_restart(links.events, links.metrics, "crash")
             links.frontend.record_lost(crashed.in_flight, "the daemon crashed")
         fields = {"host": self.settings.host, "port": port, "runtime_dir": str(links.runtime.path)}
-        links.events.record("starting", fields | {"last_exit": previous.last_exit})
+        links.events.record("starting", fields | {"last_exit": previous.last_exit, "last_fault": previous.last_fault})
 
     async def run(self) -> int:
         """Serve until stopped and return the exit code. Raise ElasticError if startup fails."""

@@ -142,6 +142,7 @@ async def test_recoveries(plane: FakeControlPlane, client: httpx.AsyncClient) ->
             "active": 3,
             "ended": "2001-09-09T01:46:40.000+00:00",
             "fault": True,
+            "longest_wait_s": 0.05,
         }
     ]
 
@@ -151,6 +152,17 @@ def test_last_fault_stays_in_view_after_the_rejoin():
     history.record(RecoveryReport(2, RecoveryKind.SHRINK, (1,), "hung", {}, None), 1, 1e9)
     history.record(RecoveryReport(3, RecoveryKind.GROW, (1,), "rank 1 joins", {}, None, has_fault=False), 2, 1e9 + 1)
     assert (history.latest["last_fault"]["cause"], history.latest["last_recovery"]["epoch"]) == ("hung", 3)
+
+
+def test_a_moved_request_that_waits_beyond_the_rejoin_counts_for_the_fault():
+    history = RecoveryHistory()
+    for epoch, kind in ((2, RecoveryKind.SHRINK), (3, RecoveryKind.GROW)):
+        report = RecoveryReport(epoch, kind, (1,), "", {"total": 0.05}, None, has_fault=epoch == 2)
+        history.record(report, 1, 1e9 + 2 * epoch)
+    for seconds, now in ((0.1, 6.2), (3.0, 7.2), (0.2, 7.3)):
+        history.add_wait(seconds, 1e9 + now)
+    assert [row["longest_wait_s"] for row in history.to_json()] == [3.0, 0.1]
+    assert history.latest["last_fault"]["longest_wait_s"] == 3.0
 
 
 def test_recoveries_are_kept_up_to_a_limit() -> None:

@@ -79,7 +79,7 @@ export function describeIncidents(health, now) {
   const of = ({ daemon }) => (daemon ? ` of ${daemon}` : "");
   const { last_fault: fault, last_exit: exit, gateway } = health ?? {};
   return [
-    fault && `Last fault${of(fault)}: ${since(fault.ended)}, clients waited ${duration(fault.seconds.total)}: ${fault.cause}.`,
+    fault && `Last fault${of(fault)}: ${since(fault.ended)}, clients waited up to ${duration(fault.longest_wait_s)}: ${fault.cause}.`,
     exit && exit.code !== 0 && `Last exit${of(exit)}: ${since(exit.time)}: ${exit.reason}.`,
     gateway?.last_hold && `The gateway last held requests ${since(gateway.last_hold.ended)}, for ${duration(gateway.last_hold.seconds)}.`,
   ].filter(Boolean).join(" ");

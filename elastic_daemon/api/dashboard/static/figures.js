@@ -49,7 +49,7 @@ export function showFigures(parent, { health, recoveries, totals, load }) {
     ["Kept", total("kept"), "", "requests in total"],
     ["Replayed", total("replayed", "restarted"), "", "requests of lost ranks"],
     ["Lost", total("lost"), totals?.requests.lost ? "bad" : "", "requests in total"],
-    ["Last pause", report ? duration(report.seconds.total) : "none yet", "", report ? `${report.kind}, until all requests resumed` : "no recovery so far"],
+    ["Last pause", report ? duration(report.longest_wait_s) : "none yet", "", report ? `${report.kind}, until all requests resumed` : "no recovery so far"],
     ["Client gap", gaps?.count ? formatP99(gaps) : "—", "", gaps?.count ? `p99 of ${plural(gaps.count, "token gap")}` : "none measured yet"],
     ["Restored", tokens("restored"), "", "tokens, from the KV pool"],
     ["Recomputed", tokens("recomputed"), "", "tokens of moved requests"],

@@ -28,7 +28,7 @@ class SupervisorControlPlane:
         self.max_ranks = links.get_settings().effective_max_ranks
         self.adapters = links.adapters if links.get_settings().runtime_lora else None
         starts = [event.fields for event in self.events.after(0) if event.name == "starting"]
-        self._last_exit = starts[-1].get("last_exit") if starts else None
+        self._start = starts[-1] if starts else {}
         self.operations = OperationTracker(links.loop.dispatch)
 
     @property
@@ -66,10 +66,10 @@ class SupervisorControlPlane:
             url=self.url,
             watchdog=replace(watchdog, reason=watchdog_errors or None),
             refusal_reason=links.frontend.refusal_reason,
-            previous_reports=self.recoveries.latest,
+            previous_reports={"last_fault": self._start.get("last_fault")} | self.recoveries.latest,
             build=_describe_build(node.model, links.frontend.weights_id),
             checkpoint_errors={name: record.checkpoint_error for name, record in links.roster.nodes.items()},
-            last_exit=self._last_exit,
+            last_exit=self._start.get("last_exit"),
             needs_restart=self._reloader.needs_restart,
             warnings=() if node.model is None else (node.model.warning, links.adapters.warning),
         )

@@ -235,6 +235,8 @@ class FrontendLink:
             self._on_not_accepting()
         for gap, requests in stats.token_gaps:
             observe_repeated(self._metrics.client_gap, gap, requests)
+        if stats.token_gaps:
+            self.recoveries.add_wait(max(stats.token_gaps)[0], time.time())
         self._metrics.kv_pool_protected.set(math.nan if stats.protected_share is None else stats.protected_share)
         for incarnation, counts in stats.moved_tokens.items():
             tokens = dict(zip(MOVED_TOKEN_LABELS, counts, strict=True))

@@ -48,6 +48,7 @@ class Run:
 class PreviousDaemon(NamedTuple):
     crashed: Run | None = None  # its state, if it ended without a request to stop
     last_exit: Mapping[str, Any] | None = None
+    last_fault: Mapping[str, Any] | None = None  # before a crash, which it may explain
 
 
 async def restore_history(settings: Settings, resources: SupervisorResources) -> PreviousDaemon:
@@ -72,7 +73,9 @@ def _load(settings: Settings) -> tuple[PreviousDaemon, list[dict[str, Any]]]:
         (directory / names.EXIT_FILE).unlink()
     run = load_state(directory / names.RUN_FILE, "history", _parse_run)
     if run is not None and run.has_crashed:
-        return PreviousDaemon(run, last_exit), load_state(directory / names.EVENTS_FILE, "history", _parse_events) or []
+        last_fault = load_state(directory / names.STATUS_FILE, "history", lambda body: body["health"].get("last_fault"))
+        events = load_state(directory / names.EVENTS_FILE, "history", _parse_events)
+        return PreviousDaemon(run, last_exit, last_fault), events or []
     if run is not None:
         shutil.rmtree(previous := names.previous_history_dir(directory), ignore_errors=True)
         directory.rename(previous)

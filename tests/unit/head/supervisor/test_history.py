@@ -54,6 +54,12 @@ async def test_next_daemon_continues_after_a_crash(settings, tmp_path):
     assert (metrics.totals(), events.since(0)) == (plane.metrics.totals(), plane.events.since(0))
 
 
+async def test_last_fault_outlasts_a_crash(settings):
+    write_files(settings, FORMAT_1 | {"status.json": {"version": 1, "health": {"last_fault": {"cause": "hung"}}}})
+    shared = SimpleNamespace(metrics=SharedRecord(), events=SharedLog())
+    assert (await restore_history(settings, shared)).last_fault == {"cause": "hung"}
+
+
 async def test_stop_and_failed_first_start_are_no_crash(settings, tmp_path):
     await run_daemon(settings, tmp_path, has_served=True, on_request=True)
     await restore(settings)
