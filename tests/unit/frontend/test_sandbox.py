@@ -64,6 +64,7 @@ async def test_limit_or_crash_is_the_fault_of_the_job(pool, job, cpu_s, cause):
     pool.limits = SandboxLimits(cpu_s, MEMORY)
     with pytest.raises(JobTooExpensiveError, match=cause):
         await pool.run("a", *job)
+    pool.limits = SandboxLimits(30, MEMORY)  # the page faults alone can take half a second in a virtual machine
     assert await pool.run("a", jobs.allocate, MEMORY // 2) == MEMORY // 2
 
 
