@@ -90,8 +90,9 @@ async def test_only_a_node_with_ranks_prefetches(make_node, monkeypatch, local_r
     read = []
     monkeypatch.setattr(page_cache, "prefetch_checkpoint", lambda *arguments: read.append(arguments))
     node = await make_node(local_ranks=local_ranks, hosts_listen="127.0.0.1:7700", hosts_key="hosts.pem")
+    permanent = asyncio.all_tasks()
     node.handle(PrefetchCheckpoint())
-    await node._tasks.drain(30)
+    await asyncio.gather(*asyncio.all_tasks() - permanent)
     assert bool(read) is bool(local_ranks)
 
 
