@@ -82,6 +82,7 @@ class SupervisorResources(NamedTuple):
     recoveries: SharedLog
     metrics: SharedRecord
     generation: int
+    sighup_ignored: bool = False  # when the daemon started, as under nohup
 
 
 class Master:
@@ -222,6 +223,7 @@ class Master:
             self._recoveries,
             self._metrics,
             self._generation,
+            signal.SIGHUP in self._signals.were_ignored,
         )
         return self._run_supervisor(resources)
 

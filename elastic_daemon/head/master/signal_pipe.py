@@ -12,6 +12,7 @@ class SignalPipe:
         self._reader, self._writer = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         self._original_handlers = {number: signal.signal(number, lambda *_: None) for number in signals}
+        self.were_ignored = {number for number, handler in self._original_handlers.items() if handler is signal.SIG_IGN}
 
     def fileno(self) -> int:
         return self._reader.fileno()
@@ -24,9 +25,9 @@ class SignalPipe:
             return []
 
     def close(self) -> None:
-        """Restore the original handlers, so that a fork ignores the signals that this process was told to ignore."""
+        """Restore the original handlers, except SIG_IGN, which would discard a signal that a fork already has."""
         signal.set_wakeup_fd(-1)
-        for number, handler in self._original_handlers.items():
-            signal.signal(number, handler)
+        for number in self._original_handlers.keys() - self.were_ignored:
+            signal.signal(number, self._original_handlers[number])
         self._reader.close()
         self._writer.close()

@@ -77,9 +77,7 @@ class Supervisor:
         self._predecessor = predecessor
         self._started_at = time.monotonic()
         self._has_served = predecessor is not None and predecessor.controller.served
-        self._terminal = TerminalMonitor(
-            has_controlling_terminal, sighup_ignored=signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-        )
+        self._terminal = TerminalMonitor(has_controlling_terminal, sighup_ignored=resources.sighup_ignored)
         self.links = links = build_links(lambda: self.settings, resources, predecessor, self._open_public_port)
         port = int(resources.listeners[0].getsockname()[1])
         self._record_start(resources, port, previous)
