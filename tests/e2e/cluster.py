@@ -406,9 +406,12 @@ def assert_correct_output(
     cluster: Cluster,
     during: Callable[[], Any] | None = None,
     max_tokens: int = TOKENS,
-    prompts: Sequence[str] = PROMPTS,
+    prompts: Sequence[str] = PROMPTS[:8] if os.environ.get("TRITON_INTERPRET") else PROMPTS,
 ) -> None:
-    """Stream all prompts, call `during` midway, and assert that every stream is correct."""
+    """Stream all prompts, call `during` midway, and assert that every stream is correct.
+
+    Triton's interpreter is slow for each token, so the newer vLLM gets fewer prompts: still two for each of four ranks.
+    """
     assert_same(run_streams(cluster, prompts, max_tokens, during), expected_streams(prompts, max_tokens))
 
 
