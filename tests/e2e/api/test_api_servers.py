@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from tests.e2e.cluster import TOKENS, Cluster, assert_correct_output
+from tests.e2e.cluster import PROMPTS, TOKENS, Cluster, assert_correct_output
 from tests.e2e.metrics import metric_total
 from tests.support import proc
 from tests.support.messages import numbers_in
@@ -71,8 +71,8 @@ def is_truncated(lines):
 def test_rank_kill_is_invisible_to_clients_of_all_servers(cluster: Cluster) -> None:
     assert len(servers(cluster)) == SERVERS
     tokens = metric_total(cluster.url, GENERATED)
-    assert_correct_output(cluster, lambda: cluster.kill(0))
-    assert metric_total(cluster.url, GENERATED) - tokens == 16 * TOKENS, "summed over all servers"
+    assert_correct_output(cluster, lambda: cluster.kill(0), prompts=PROMPTS)
+    assert metric_total(cluster.url, GENERATED) - tokens == len(PROMPTS) * TOKENS, "summed over all servers"
     cluster.wait_for(lambda: cluster.active() == [0, 1], 60)
 
 
