@@ -143,8 +143,8 @@ def test_replacement_servers_use_the_reloaded_settings(cluster, settings):
     assert len(servers(cluster)) == SERVERS and not set(servers(cluster)) & set(before)
     response = httpx.post(f"{cluster.url}/v1/completions", json={"model": "tiny-moe", "prompt": ["a"] * 49})
     assert {48, 49} <= set(numbers_in(response.json()["error"]["message"]))
-    assert_correct_output(cluster, lambda: cluster.kill(1))
-    assert metric_total(cluster.url, GENERATED) - tokens == 16 * TOKENS
+    assert_correct_output(cluster, lambda: cluster.kill(1), prompts=PROMPTS)
+    assert metric_total(cluster.url, GENERATED) - tokens == len(PROMPTS) * TOKENS
     assert cluster.find_processes("front end") == front_end
     cluster.wait_for(lambda: cluster.active() == [0, 1], 60)
 
