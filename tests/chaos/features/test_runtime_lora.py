@@ -186,7 +186,7 @@ BROKEN = {
     "lm_head.base_layer": add_lm_head,
     "scaled by": edit_config(lora_alpha=1e38),
     "DoRA": edit_config(use_dora=True),
-    "--max-lora-rank": rewrite(rank=64, r=8),
+    "--max-lora-rank": rewrite(rank=64),
     "experts": rewrite(modules=("down_proj",)),
 }
 
