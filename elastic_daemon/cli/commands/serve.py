@@ -1,6 +1,7 @@
 """`elastic-daemon serve` on the head node: the command becomes the master process, which forks supervisors."""
 
 import asyncio
+from contextlib import closing
 
 import structlog
 
@@ -33,12 +34,12 @@ def run_serve(sources: SettingsSources, loaded: LoadedSettings) -> int:
     _start_logging(loaded)
     if settings.hosts_listen is not None:
         compatibility.describe_running()  # a later supervisor could find another version on disk
-    master = create_master(settings, supervise)
-    # While the zygote imports vLLM, and before any fork, so that each supervisor starts at once.
-    from elastic_daemon.head.supervisor.process import run_supervisor
+    with closing(create_master(settings, supervise)) as master:
+        # While the zygote imports vLLM, and before any fork, so that each supervisor starts at once.
+        from elastic_daemon.head.supervisor.process import run_supervisor
 
-    warn_if_loopback_in_container(settings, sources.environ)
-    return master.run()
+        warn_if_loopback_in_container(settings, sources.environ)
+        return master.run()
 
 
 def _start_logging(loaded: LoadedSettings) -> None:

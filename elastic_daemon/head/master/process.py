@@ -134,7 +134,7 @@ class Master:
         """Run supervisors until the daemon exits, and return its status."""
         if take_deferred_stop_signal() is not None:
             log.info("stopped", code=0, reason="stopped while starting")
-            return self._shut_down(0)
+            return 0
         self._kv_pool_dir.ensure()
         gc.collect()
         gc.freeze()  # or each new supervisor would scan all modules for garbage in the middle of a failover
@@ -147,7 +147,7 @@ class Master:
             self._poll_auxiliaries()
             reap_orphans(self._known_pids)
             self._wait()
-        return self._shut_down(code)
+        return code
 
     def _wait(self) -> None:
         """Wait for a signal, a message or a child's exit, but no longer than the next step is due."""
@@ -302,7 +302,7 @@ class Master:
         for name, child in self._auxiliaries.items():
             log_child_event(name, child.poll())
 
-    def _shut_down(self, code: int) -> int:
+    def close(self) -> None:
         for child in self._auxiliaries.values():
             child.stop()
         self._zygote.kill()
@@ -311,7 +311,6 @@ class Master:
         self._runtime.close()
         for listener in self._listeners:
             listener.close()
-        return code
 
 
 def _receive_packet(link: socket.socket) -> bytes | None:

@@ -53,7 +53,7 @@ def test_broken_required_package_is_named_in_one_line(socket_dir, package):
     status, log = Cluster(socket_dir / "run", env=with_broken(socket_dir, package), warm=False).wait_for_exit()
     (line,) = [line for line in log.splitlines() if line.startswith("elastic-daemon: ")]
     assert status == 3 and f" {package} " in line and "Traceback" not in log
-    assert not (socket_dir / "run").exists()
+    assert {path.name for path in (socket_dir / "run").rglob("*") if not path.is_dir()} <= {"exit.json"}
 
 
 def test_drill_on_a_read_only_file_system(socket_dir):

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.long
 
 PROGRAM = """
 import os, signal, socket, subprocess, sys, time
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from elastic_daemon.head.master import process as master
@@ -40,7 +41,8 @@ def run_supervisor(resources):
 
 configure_logging()
 with socket.create_server(("127.0.0.1", 0)) as listener:
-    sys.exit(master.Master(run_supervisor, RuntimeDir(Path(sys.argv[1])), (listener,)).run())
+    with closing(master.Master(run_supervisor, RuntimeDir(Path(sys.argv[1])), (listener,))) as process:
+        sys.exit(process.run())
 """
 
 
