@@ -17,7 +17,6 @@ that the multi-port mode still opens its ports.
 """
 
 import argparse
-import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -119,17 +118,8 @@ def parse_multinode_flags(
         flag = "--headless" if args.headless else f"--data-parallel-size-local {args.local}"
         node = "the head node" if is_worker else "this node"
         raise ConfigError(f"{flag} requires --data-parallel-address, the address of {node}")
-    return MultiNodeArgs(
-        _resolve(args.address or "127.0.0.1", args.port), local_ranks, is_worker, tuple(other_flags), lb
-    )
-
-
-def _resolve(host: str, port: int) -> str:
-    try:
-        return f"{socket.gethostbyname(host)}:{port}"
-    except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "invalid host name"
-        raise ConfigError(f"--data-parallel-address {host}: {reason}") from error
+    head = f"{args.address or '127.0.0.1'}:{args.port}"  # a name is looked up at each connection, since it may move
+    return MultiNodeArgs(head, local_ranks, is_worker, tuple(other_flags), lb)
 
 
 def _place_on_ray(
@@ -144,7 +134,7 @@ def _place_on_ray(
         return MultiNodeArgs(None, None, False, other_flags)
     # A local size that holds the whole group does not limit its growth on this node.
     local = args.local if args.local is not None and args.local != ranks else max(args.local or 0, node.ranks)
-    head = _resolve(args.address or node.address, args.port)
+    head = f"{args.address or node.address}:{args.port}"
     return MultiNodeArgs(head, local, False, other_flags, ray_node_ranks=local or 1)
 
 

@@ -128,10 +128,18 @@ def _apply_multinode_flags(
             )
         # The daemon's own flags take precedence over vLLM flags from the file or the environment.
         vars(args).update(derived if on_command_line else derived | vars(args))
-    on_one_machine = multinode.head_address is not None and multinode.head_address.startswith("127.")
-    if "hosts_key" not in explicit and (on_one_machine or multinode.ray_node_ranks is not None):
+    if "hosts_key" not in explicit and (multinode.ray_node_ranks is not None or _is_on_one_machine(multinode)):
         args.hosts_key = str(_default_hosts_key(sources, create=create_key))
     return multinode
+
+
+def _is_on_one_machine(multinode: MultiNodeArgs) -> bool:
+    if multinode.head_address is None:
+        return False
+    try:
+        return socket.gethostbyname(multinode.head_address.rpartition(":")[0]).startswith("127.")
+    except (OSError, UnicodeError):
+        return False
 
 
 def _find_ray_node(sources: SettingsSources) -> RayNode | None:

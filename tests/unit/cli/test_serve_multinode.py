@@ -44,8 +44,8 @@ def test_all_ranks_local_is_single_node(line: str) -> None:
             MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHER_FLAGS),
         ),
         (
-            "--headless -dpl 8 -dpr 8 -dpa localhost",
-            MultiNodeArgs(f"127.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHER_FLAGS),
+            "--headless -dpl 8 -dpr 8 -dpa head0",
+            MultiNodeArgs(f"head0:{DEFAULT_RPC_PORT}", 8, True, OTHER_FLAGS),
         ),
         (
             "--headless --data-parallel_addr=10.0.0.1 --data-parallel-rpc 7",
@@ -129,7 +129,6 @@ def test_multi_port_mode_ports() -> None:
         ("--nnodes 2 --node-rank 2", "--node-rank 2:.*0 to 1"),
         ("-dpb ray --headless", "--data-parallel-backend ray"),
         ("-dpn 16", "--data-parallel-rank 16:.*0 to 15"),
-        (f"-dpl 8 -dpa {'a' * 70}", "--data-parallel-address a+: "),
     ],
 )
 def test_invalid_combinations_are_rejected(line: str, pattern: str) -> None:
@@ -243,6 +242,7 @@ def test_servers_on_one_machine_share_a_private_key(serve):
     content = key.read_bytes()
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert serve(line).load().settings.hosts_key.read_bytes() == content
+    assert serve("-dp 2 -dpn 1 -dpa localhost").head_address == f"localhost:{DEFAULT_RPC_PORT}"
     assert run("serve", *line.split(), "-dpa", "10.0.0.1") == 2, "other machines need a copy of the operator's key"
 
 
