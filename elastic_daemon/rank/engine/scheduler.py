@@ -105,7 +105,7 @@ class ElasticScheduler(FairScheduler):
         self._worker_req_ids: set[str] = set()  # requests that the worker has state for
         self._in_flight_blocks: deque[set[int]] = deque()  # per step, oldest first: ownerless blocks that it writes
         on_gpu = is_accelerator(self.vllm_config.device_config.device_type)
-        # On CPU, an aborted step fails before it writes anything.
+        # An aborted NCCL collective returns garbage, but a socket raises before the step writes anything.
         self._needs_block_sanitizing = on_gpu and not self.needs_kv_cache_zeroing
         self._dirty_block_ids: set[int] = set()  # may hold NaN from aborted steps; sanitized until a step completes
         self._tainted_blocks = TaintedBlocks(self.kv_cache_manager.block_pool)
@@ -124,9 +124,6 @@ class ElasticScheduler(FairScheduler):
             # The pool loads on the steps' own stream, so no load can overtake a step that still writes a freed block.
             # Deferring would stall a full cache instead of preempting, and make a reset of the prefix cache fail.
             self.defer_block_free = False
-        self._limits_prefills = self.scheduler_config.enable_chunked_prefill and (
-            not on_gpu or (connector is not None and self._keeps_blocks)
-        )
         self._prefill_budget = PrefillBudget()
         self._recomputing_req_ids: set[str] = set()  # migrated, or restarted after an abort, and not caught up yet
         self._is_limited = False  # the prefill budget applies to this scheduling pass
@@ -188,7 +185,7 @@ class ElasticScheduler(FairScheduler):
 
     def get_activity(self) -> Activity:
         """Return whether this rank has streams to protect from long prefill steps, and requests to recompute."""
-        if not self._limits_prefills:
+        if not self.scheduler_config.enable_chunked_prefill:
             return Activity()
         self._recomputing_req_ids = {
             req_id
@@ -424,7 +421,7 @@ class ElasticScheduler(FairScheduler):
             self._preempt_request(request, time.monotonic(), drop_stale_output=True)
 
     def _mark_recomputing(self, request: Request) -> None:
-        if self._limits_prefills:
+        if self.scheduler_config.enable_chunked_prefill:
             self._recomputing_req_ids.add(request.request_id)
 
     def _can_keep_blocks(self, request: Request, unwritten: set[int], shared: set[int]) -> bool:

@@ -28,7 +28,7 @@ import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
 5. The supervisor checks what depends on the model's size.
    - The slots suffice at the autoscaler's minimum: `head/supervisor/start_policy.py`.
    - The KV pool fits in memory: `node/kv_pool/`.
-   - `--local-ranks` matches the GPUs: `head/supervisor/links/head_node.py`.
+   - The node's GPUs are known: `head/supervisor/links/head_node.py`.
    - A worker node (`cluster/agent.py`) runs stages 3 and 4 itself, and joins only if its result equals the head's:
      `controller/nodes/admission.py`.
 6. Each rank loads the model, and refuses one that it could not recover.
@@ -170,10 +170,11 @@ def build_deployment(
     # The expert slots, and the GPUs.
     experts = config.model_config.get_num_experts()
     slots = evenly_shared(resolve_expert_slots(experts, ranks, survive_losses, redundant), tp_size)
-    if device == "cuda" and not is_gpuless():
-        check_library_versions(config, ranks_per_gpu)
+    if not is_gpuless():
         get_usable_bytes = partial(build.usable_gpu_bytes, config, ranks_per_gpu)
         memory_check.warn_if_memory_short(config, ranks, survive_losses, slots, get_usable_bytes)
+    if device == "cuda" and not is_gpuless():
+        check_library_versions(config, ranks_per_gpu)
         if max_ranks > 1:
             feature_overrides.warn_about_fault_isolation(config, ranks_per_gpu)
 
@@ -266,7 +267,7 @@ def _check_max_model_len(args: Namespace) -> None:
 def _adjust_feature_args(args: Namespace, device: str, *, single_process: bool, experimental: bool) -> None:
     """Make the changes that must precede vLLM's own validation."""
     connectors.adjust_kv_transfer_args(args, device, experimental=experimental)
-    tensor_parallel.adjust_tp_args(args, device)
+    tensor_parallel.adjust_tp_args(args)
     feature_overrides.replace_unsupported_moe_backends(args)
     check_eplb_config(args.eplb_config, single_process=single_process)
     check_engram_config(args.engram_config)

@@ -5,7 +5,6 @@ from argparse import Namespace
 from vllm.config import ModelConfig, PassConfig, VllmConfig
 
 from elastic_daemon import patches
-from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.tested_models import (
     TESTED_ARCHS,
     TESTED_GPU_ARCHS,
@@ -19,7 +18,7 @@ ARCH_ALIASES = {"Qwen3OmniMoeThinkerForConditionalGeneration": "Qwen3OmniMoeForC
 """The names in vLLM 0.36."""
 
 
-def adjust_tp_args(args: Namespace, device: str) -> None:
+def adjust_tp_args(args: Namespace) -> None:
     """Disable the vLLM features that a TP rank cannot use, before vLLM builds its config."""
     if args.tensor_parallel_size == 1:
         return
@@ -27,9 +26,9 @@ def adjust_tp_args(args: Namespace, device: str) -> None:
         reason = "the TP workers of a rank compare their tokens after each step"
         warn_replaced("--async-scheduling", "--no-async-scheduling", reason)
     args.async_scheduling = False
-    if device != "cpu":  # Otherwise vLLM counts GPUs, which ranks may share. LocalExecutor replaces this later.
-        args.distributed_executor_backend = "mp"
-        _disable_fused_collectives(args)
+    # Otherwise vLLM counts GPUs, which ranks may share. LocalExecutor replaces this later.
+    args.distributed_executor_backend = "mp"
+    _disable_fused_collectives(args)
 
 
 def _disable_fused_collectives(args: Namespace) -> None:
@@ -45,15 +44,13 @@ def _disable_fused_collectives(args: Namespace) -> None:
 
 
 def check_tp_config(config: VllmConfig, max_ranks: int, *, experimental: bool) -> None:
-    """Raise ConfigError for what is untested with TP. On GPUs, `experimental` accepts everything that vLLM does."""
+    """Raise ConfigError for what is untested with TP. `experimental` accepts everything that vLLM does."""
     size, on_gpus = config.parallel_config.tensor_parallel_size, config.device_config.device_type != "cpu"
     if size == 1:
         return
     untested = _untested_gpu_feature(config, max_ranks) if on_gpus else ""
-    if untested := untested or _untested_model(config.model_config, max_ranks, on_gpus=on_gpus):
+    if untested := untested or _untested_model(config.model_config, max_ranks):
         problem = f"--tensor-parallel-size {size}: {untested} is not tested to give the same tokens as with TP 1"
-        if not on_gpus:
-            raise ConfigError(problem)
         require_experimental(f"tensor parallelism of {untested}", problem, experimental=experimental)
 
 
@@ -68,11 +65,11 @@ def _untested_gpu_feature(config: VllmConfig, ranks: int) -> str:
     return next((f"a model on GPUs with {feature}" for feature, used in features.items() if used), "")
 
 
-def _untested_model(model: ModelConfig, ranks: int, *, on_gpus: bool) -> str:
+def _untested_model(model: ModelConfig, ranks: int) -> str:
     if model.using_transformers_backend():
         name: str = model.architectures[0]
         return "" if name in TESTED_TRANSFORMERS_ARCHS else f"{name} on the transformers backend"
     name = ARCH_ALIASES.get(model.architecture, model.architecture)
-    if on_gpus and name in TESTED_SINGLE_RANK_GPU_ARCHS:
+    if name in TESTED_SINGLE_RANK_GPU_ARCHS:
         return "" if ranks == 1 else f"{name} on several ranks"
-    return "" if name in TESTED_ARCHS | TESTED_MULTIMODAL_ARCHS or (on_gpus and name in TESTED_GPU_ARCHS) else name
+    return "" if name in TESTED_ARCHS | TESTED_MULTIMODAL_ARCHS | TESTED_GPU_ARCHS else name

@@ -23,7 +23,7 @@ def test_no_tp_size_uses_the_fused_allreduce(monkeypatch):
     assert PassConfig().flashinfer_max_size(2) is not None  # as on a GPU
     args = Namespace(tensor_parallel_size=2, async_scheduling=None, enable_batch_sharded_sampling=False)
     args.attention_config = SimpleNamespace()
-    tensor_parallel.adjust_tp_args(args, "cuda")
+    tensor_parallel.adjust_tp_args(args)
     assert PassConfig().flashinfer_max_size(2) is None
 
 

@@ -106,13 +106,14 @@ def test_limit_follows_the_whole_group(name, group, tokens, config, monkeypatch)
     assert rank.step() == {name: tokens}
 
 
-def test_gpu_without_the_pool_has_no_limit(config, monkeypatch):
-    with override_attrs(config.device_config, device_type="cuda"):
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_limit_applies_on_every_device(device, config, monkeypatch):
+    with override_attrs(config.device_config, device_type=device):
         rank = Rank(config, monkeypatch)
     rank.add("stream", 10)
     rank.step()
     rank.add(MOVED, LONG, output=[1])
-    assert (rank.scheduler.get_activity(), rank.step()[MOVED]) == (Activity(), STEP_TOKENS - 1)
+    assert (rank.scheduler.get_activity(), rank.step()[MOVED]) == (Activity(True, True), SHORT_PREFILL_TOKENS)
 
 
 def test_own_request_with_recurrent_layers_is_recomputed_in_whole_blocks(config, monkeypatch):
