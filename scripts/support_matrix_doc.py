@@ -32,8 +32,9 @@ elastic-daemon drill
 ```
 
 **No published weights have run on a GPU, and nothing has run on more than one machine.** The model is the bundled
-tiny-moe or a tiny random checkpoint unless stated. CI runs a CPU test of each feature, and `make test-all` the
-others. GPU results come from manual runs, and some predate later changes to the code.
+tiny-moe or a tiny random checkpoint unless stated. CI runs a CPU test of each fault on every commit. The tests of
+features take turns, most with vLLM 0.32, and `make test-all` runs the others. GPU results come from manual runs, and
+some predate later changes to the code.
 `scripts/support_matrix.toml` names the tests and commands behind each row.
 
 The *status* is what the daemon does on GPUs. *Supported* is accepted and has run somewhere, perhaps only on CPU.

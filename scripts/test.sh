@@ -11,12 +11,13 @@
 #   serial         tests that need every core, one at a time
 #   newer          tests marked `newer_vllm`, and the stage simulated_cuda; scripts/test_newer.sh sets up the environment
 #
-#   --ci           omit the `slow` cases of `serial` and `newer`
+#   --ci           omit the cases of `serial` and `newer` that are slow, or that `long` runs
 #   --keep-going   run the remaining stages after a failure
 #
 #   STAGES="unit contract"      run only these stages
 #   PYTEST_ARGS="-x -k drain"   more pytest arguments; -m replaces the suite's selection
 #   REQUIRE_TOOLS=1             fail tests whose external program is missing, instead of skipping them
+#   TEST_TURN=2                 skip the tests of features that have another turn (tests/support/turns.py)
 #
 # JUnit reports are written to .test-reports/SUITE/STAGE.xml.
 set -euo pipefail
@@ -33,6 +34,7 @@ declare -A PARALLELISM=(
   [contract]="-n 3 --dist loadfile"
   [e2e]="-n 2 --dist loadfile"
   [chaos]="-n 2 --dist loadfile"
+  [chaos+e2e]="-n 2 --dist loadfile"
   [gpu]=""
   [simulated_cuda]="-n 2 --dist loadfile"
 )
@@ -46,17 +48,23 @@ for argument in "$@"; do
   esac
 done
 
-# `daemon_markers` selects in the stages that start whole daemons. Beyond `fast`, CI runs each test once: with the newer
-# vLLM if it has that marker. tests/conftest.py rejects a marker in a stage that its suite does not run.
-newer_in_ci="newer_vllm and not newer_vllm(slow=True)"
+# `daemon_markers` selects in the stages that start whole daemons. tests/conftest.py rejects a marker in a stage that
+# its suite does not run.
+#
+# The main test of a fault or feature has a plain `newer_vllm`, and CI runs it even if it is marked `slow`. Beyond `fast`,
+# CI runs each test once. Triton's interpreter makes a daemon with the newer vLLM several times slower, so that version
+# gets only the main tests of faults, and those that need its environment's torchvision.
+main_test="newer_vllm and not newer_vllm(slow=True)"
+newer_in_ci="$main_test and (multimodal or not (slow or feature))"
+installed_in_ci="(not slow or ($main_test)) and not (smoke or serial or ($newer_in_ci))"
 suite_stages="unit contract e2e chaos gpu" daemon_markers=""
 case "$suite" in
   fast)
     markers="not long and not slow" daemon_markers=smoke suite_stages="unit contract e2e"
     export SIM_SCHEDULES=${SIM_SCHEDULES:-100}
     ;;
-  long) markers="(long or gpu) and not (slow or newer_vllm)" daemon_markers="not (slow or smoke or serial or ($newer_in_ci))" ;;
-  slow) markers="slow or (long and newer_vllm)" daemon_markers="(slow or newer_vllm) and not (smoke or multimodal or serial)" ;;
+  long) markers="(long or gpu) and not (slow or newer_vllm)" daemon_markers=$installed_in_ci ;;
+  slow) markers="slow or (long and newer_vllm)" daemon_markers="not (smoke or multimodal or serial or ($installed_in_ci))" ;;
   multimodal)
     markers=multimodal suite_stages=chaos
     bash scripts/torchvision_for_tests.sh
@@ -87,6 +95,8 @@ stages=()
 for stage in ${STAGES:-$suite_stages}; do
   if [[ " $suite_stages " == *" $stage "* && -d "tests/$stage" ]]; then stages+=("$stage"); fi
 done
+# These two share a pytest run, because each run ends with one worker waiting for the other.
+read -ra stages <<<"$(sed 's/e2e chaos/chaos+e2e/' <<<"${stages[*]}")"
 
 # A test outside the stages would never run.
 stray=$(find tests -name 'test_*.py' | grep -vE "^tests/($(IFS='|' && echo "${ALL_STAGES[*]}"))/" || true)
@@ -104,7 +114,7 @@ fork_server=""
 trap 'if [[ -n "$fork_server" ]]; then kill "$fork_server" 2>/dev/null || true; fi; rm -rf "$scratch"' EXIT
 
 # Importing vLLM takes 11 s, so all pytest workers fork their programs from one process that has already imported it.
-if [[ " ${stages[*]} " =~ \ (contract|e2e|chaos)\  ]]; then
+if [[ "${stages[*]}" =~ contract|e2e|chaos ]]; then
   export TESTS_FORK_SERVER=$scratch/socket
   .venv/bin/python -m tests.support.fork_server "$TESTS_FORK_SERVER" "$$" &
   fork_server=$!
@@ -112,7 +122,8 @@ fi
 
 failed=() has_run=""
 for stage in "${stages[@]}"; do
-  paths=("tests/$stage") selection=$markers environment=()
+  IFS=+ read -ra paths <<<"$stage"
+  paths=("${paths[@]/#/tests/}") selection=$markers environment=()
   if [[ "$stage" =~ e2e|chaos ]]; then selection=${daemon_markers:-$markers}; fi
   if [[ "$stage" == simulated_cuda ]]; then
     # The stand-ins take effect on import, so pytest starts a fork server of its own.
@@ -120,7 +131,7 @@ for stage in "${stages[@]}"; do
   fi
   if [[ "$selection" =~ ^(newer_vllm|smoke) ]]; then
     # Collect only the files that use the marker: it is faster, and some others import what a newer vLLM no longer has.
-    mapfile -t paths < <(grep -rl --include='test_*.py' "mark\.${BASH_REMATCH[1]}" "tests/$stage" | sort)
+    mapfile -t paths < <(grep -rl --include='test_*.py' "mark\.${BASH_REMATCH[1]}" "${paths[@]}" | sort)
   fi
   printf '[test] %s %s: pytest -m "%s" %s\n' "$suite" "$stage" "$selection" "${pytest_args[*]}"
   read -ra parallelism <<<"${PARALLELISM[$stage]}"

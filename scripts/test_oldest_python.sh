@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests a copy of the checkout with the oldest supported Python, which GPU hosts often have. It imports every test and
 # benchmark, and runs scripts/test_newer.sh with the given options, which imports every module.
-# With --prepare, it stops before any test runs. OLDEST_COPY is the directory of the copy.
+# With --prepare, it stops after the imports of the tests. OLDEST_COPY is the directory of the copy.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -16,8 +16,6 @@ ln -s "$reports" .test-reports
 
 make setup
 .venv/bin/python -m pip install --quiet --no-deps -r requirements/nixl.txt
-if [[ "${1:-}" != --prepare ]]; then
-  .venv/bin/python -m pytest --collect-only -qq --ignore tests/simulated_cuda | tail -n 20 || status=1
-fi
+.venv/bin/python -m pytest --collect-only -qq --ignore tests/simulated_cuda | tail -n 20 || status=1
 bash scripts/test_newer.sh "$@" || status=1
 exit "${status:-0}"

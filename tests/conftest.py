@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests.support.environment import SETTINGS
+from tests.support.turns import WAITING, parse_turns, turn_of
 
 os.environ.update(SETTINGS)
 
@@ -34,8 +35,18 @@ MARKER_STAGES = {
 }
 """The stages in which scripts/test.sh looks for each marker."""
 
+SELECTED_TURNS = parse_turns(os.environ.get("TEST_TURN", ""))
+
 
 def pytest_itemcollected(item: pytest.Item) -> None:
+    _check_markers(item)
+    if turn := turn_of(item.path.relative_to(Path(__file__).parents[1]).as_posix()):
+        item.add_marker(pytest.mark.feature)
+        if turn not in SELECTED_TURNS:  # a skip is in the reports, unlike a deselection
+            item.add_marker(pytest.mark.skip(reason=f"{WAITING}{turn}"))
+
+
+def _check_markers(item: pytest.Item) -> None:
     """Reject marker combinations that would drop a test from its suite."""
     markers = {marker.name for marker in item.iter_markers()}
     if "multimodal" in markers and "slow" not in markers:

@@ -1,16 +1,19 @@
 """Print passed, failed and skipped counts per stage from the JUnit reports that scripts/test.sh writes.
 
-Skips whose reason is not in .ci/allowed-skips.txt are listed above the counts.
+Skips whose reason is not in .ci/allowed-skips.txt are listed above the counts, as is the number of tests that wait
+for another turn.
 """
 
 import argparse
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 from xml.etree import ElementTree
+
+from tests.support.turns import WAITING
 
 ALLOWLIST = Path(__file__).resolve().parents[2] / ".ci" / "allowed-skips.txt"
 ROW = "{:<32}{:>8}{:>8}{:>9}{:>9}"
@@ -18,13 +21,14 @@ ROW = "{:<32}{:>8}{:>8}{:>9}{:>9}"
 
 @dataclass
 class StageResult:
-    """The outcome of one pytest run. `skips` counts the skipped tests by reason."""
+    """The outcome of one pytest run. `skips` counts the skipped tests by reason; `files` has seconds by module."""
 
     name: str
     seconds: float
     passed: int = 0
     failed: int = 0
     skips: Counter[str] = field(default_factory=Counter)
+    files: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
 
 
 def read_report(path: Path) -> StageResult:
@@ -32,6 +36,7 @@ def read_report(path: Path) -> StageResult:
     seconds = sum(float(suite.get("time", 0)) for suite in root.iter("testsuite"))
     result = StageResult(f"{path.parent.name} {path.stem}", seconds)
     for case in root.iter("testcase"):
+        result.files[case.get("classname", "")] += float(case.get("time", 0))
         if case.find("failure") is not None or case.find("error") is not None:
             result.failed += 1
         elif (skipped := case.find("skipped")) is not None:
@@ -61,6 +66,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         action="store_true",
         help="exit with status 1 on a failed test, a skip that is not allowed, or a suite without a passed test",
     )
+    parser.add_argument("--slowest", type=int, default=0, metavar="N", help="also list the N slowest test files")
     args = parser.parse_args(argv)
     allowed = read_allowlist(ALLOWLIST)
 
@@ -77,6 +83,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         if not any(fnmatchcase(reason, pattern) for pattern in allowed)
     ]
 
+    files = [(seconds, result.name, module) for result in results for module, seconds in result.files.items()]
+    for seconds, stage, module in sorted(files, reverse=True)[: args.slowest]:
+        print(f"{seconds:5.0f} s  {stage:<22}{module}")
+    for reason, count in sorted(sum((result.skips for result in results), Counter()).items()):
+        if reason.startswith(WAITING):
+            print(f"{count} tests wait for turn {reason.removeprefix(WAITING)}")
     for problem in problems:
         print("error:" if args.strict else "note:", problem)
     print(ROW.format("stage", "passed", "failed", "skipped", "seconds"))

@@ -33,7 +33,7 @@ def pids(health: dict[str, Any]) -> dict[int, list[int]]:
     return {row["rank"]: row["pids"] for row in health["ranks"]}
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_repeated_supervisor_kills_lose_no_request(cluster: Cluster) -> None:
     before = cluster.health()
     with under_load(cluster):

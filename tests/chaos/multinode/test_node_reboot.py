@@ -25,7 +25,7 @@ def fall_off_the_bus(runtime_dir, gpus):
             simulator.recovery_action(gpu, REBOOT)
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_node_that_needs_a_reboot_is_excluded_unless_it_is_the_last(tmp_path, socket_dir):
     key = make_hosts_key(tmp_path / "hosts.pem")
     head = f"127.0.0.1:{find_free_ports()}"

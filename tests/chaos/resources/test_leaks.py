@@ -15,7 +15,7 @@ from elastic_daemon.node.kv_pool.directory import DIRECTORY_PREFIX
 from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, run_streams
 from tests.support import proc
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+pytestmark = pytest.mark.chaos
 
 RANKS = 2
 WARM_UP, REGROUPS = 10, 15

@@ -41,7 +41,7 @@ def release(cluster: Cluster, gpu: str) -> httpx.Response:
         return client.post(f"/gpus/{gpu}/release", json={})
 
 
-@pytest.mark.newer_vllm
+@pytest.mark.newer_vllm(slow=True)
 def test_rank_returns_on_a_replaced_gpu_and_on_one_released_from_quarantine(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", *OPTIONS, WATCHDOG) as cluster, Simulator.open(tmp_path / "run") as sim:
         cluster.wait_for_watchdog(RANKS)

@@ -53,7 +53,9 @@ def test_tokens_match_a_single_process(cluster: Cluster) -> None:
     cluster.verify_experts()
 
 
-@pytest.mark.parametrize(("rank", "victim"), [(0, CORE), pytest.param(1, TP_WORKER, marks=pytest.mark.newer_vllm)])
+@pytest.mark.parametrize(
+    ("rank", "victim"), [(0, CORE), pytest.param(1, TP_WORKER, marks=pytest.mark.newer_vllm(slow=True))]
+)
 def test_killed_process_loses_its_rank_but_no_request(cluster: Cluster, rank: int, victim: int) -> None:
     lost, kept = processes(cluster, rank), processes(cluster, 1 - rank)
     assert_correct_output(cluster, during=lambda: os.kill(lost[victim], signal.SIGKILL))

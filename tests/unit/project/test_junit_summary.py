@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.support.junit_summary import main
+from tests.support.messages import numbers_in
 
 pytestmark = pytest.mark.long
 
@@ -42,6 +43,22 @@ def test_counts_and_strict_status(modules, counts, status, tmp_path, capsys):
     assert main(["--strict", str(tmp_path / "fast")]) == status
     assert capsys.readouterr().out.splitlines()[-1].split()[:5] == ["fast", "unit", *map(str, counts)]
     assert main([str(tmp_path / "fast")]) == 0
+
+
+def test_slowest_files_and_waiting_tests_are_listed(tmp_path, capsys):
+    (tmp_path / "long").mkdir()
+    (tmp_path / "long" / "e2e.xml").write_text(
+        """<testsuite time="20">
+            <testcase classname="test_one" time="7"/>
+            <testcase classname="test_two" time="4"/><testcase classname="test_two" time="5"/>
+            <testcase classname="test_other"><skipped message="waits for turn 3"/></testcase>
+            <testcase classname="test_other"><skipped message="waits for turn 3"/></testcase>
+        </testsuite>"""
+    )
+    assert main(["--strict", "--slowest", "1", str(tmp_path / "long")]) == 0
+    slowest, waiting, *_ = capsys.readouterr().out.splitlines()
+    assert slowest.split() == ["9", "s", "long", "e2e", "test_two"]
+    assert numbers_in(waiting) == [2, 3]
 
 
 def test_suite_without_reports_fails(tmp_path):

@@ -8,6 +8,7 @@ import pytest
 from scripts.support_matrix_doc import CELL_STATES, MANUAL_RUN, SECTIONS, STATUSES, has_run, load_rows, render
 from tests.support.documented_commands import BENCH_COMMAND, import_bench
 from tests.support.documents import ROOT
+from tests.support.turns import turn_of
 
 ROWS = load_rows()
 
@@ -58,8 +59,19 @@ def test_evidence_exists(row):
             assert import_bench(bench["module"]).main, item
 
 
-@pytest.mark.parametrize("row", ROWS["faults"] + ROWS["features"], ids=lambda row: row.title)
-def test_each_fault_and_feature_runs_end_to_end_with_the_vllm_of_gpus(row):
+def find_daemon_tests(row):
+    return [name for name in row.evidence if name.startswith(("tests/e2e/", "tests/chaos/"))]
+
+
+@pytest.mark.parametrize("row", ROWS["features"], ids=lambda row: row.title)
+def test_each_feature_has_an_end_to_end_test_for_the_vllm_of_gpus(row):
     """CPU ranks have an older vLLM and another model runner, which would hide what only users see."""
-    files = [ROOT / name for name in row.evidence if name.startswith(("tests/e2e/", "tests/chaos/"))]
-    assert not files or any(re.search(r"mark\.newer_vllm(?!\()", file.read_text()) for file in files)
+    names = find_daemon_tests(row)
+    assert not names or any("mark.newer_vllm" in (ROOT / name).read_text() for name in names)
+
+
+@pytest.mark.parametrize("row", ROWS["faults"], ids=lambda row: row.title)
+def test_each_fault_runs_with_the_vllm_of_gpus_on_every_commit(row):
+    names = find_daemon_tests(row)
+    sources = [(ROOT / name).read_text() for name in names if turn_of(name) is None]
+    assert not names or any(re.search(r"mark\.newer_vllm(?!\()", source) for source in sources)
