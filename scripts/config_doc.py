@@ -91,8 +91,9 @@ comma-separated, and other lists are split like a command line.
 | `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID` | set by [systemd](../deploy.md#systemd-notifications) |
 | `ELASTIC_FAULT_TRANSFER`, `ELASTIC_FAULT_LINKS`, `ELASTIC_FAULT_HANG`, `ELASTIC_FAULT_CORRUPT` | fault injection \
 for tests: see `elastic_daemon/rank/fault_injection.py` |
-| `VLLM_HOST_IP`, `GLOO_SOCKET_IFNAME`, `NCCL_SOCKET_IFNAME`, `VLLM_ALLOW_INSECURE_SERIALIZATION` | always overridden \
-for ranks |
+| `VLLM_HOST_IP`, `GLOO_SOCKET_IFNAME`, `NCCL_SOCKET_IFNAME` | [the network](../hosts.md#networks) for collectives \
+between nodes |
+| `VLLM_ALLOW_INSECURE_SERIALIZATION` | always overridden for ranks |
 
 ## vLLM environment variables
 

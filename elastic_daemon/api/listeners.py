@@ -25,6 +25,8 @@ ACCEPT_PAUSE_S = 0.9  # just below asyncio's retry delay
 LOG_INTERVAL_S = 60.0
 ASYNCIO_ACCEPT_ERROR = "socket.accept() out of system resource"
 
+_IP_FREEBIND = 15
+
 BIND_HINTS = {
     errno.EADDRINUSE: "choose another --port",
     errno.EACCES: "low ports require privileges: choose another --port",
@@ -59,9 +61,10 @@ def local_url(host: str, port: int, *, secure: bool = False) -> str:
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
-def bind_listener(host: str, port: int, *, listen: bool = True) -> Listener:
+def bind_listener(host: str, port: int, *, listen: bool = True, may_be_absent: bool = False) -> Listener:
     """Bind a TCP socket. `::` means all IPv4 and IPv6 addresses, also on a kernel without IPv6.
 
+    With `may_be_absent`, the address may come later, as a floating one does.
     Raise ConfigError if `host` is neither a name nor an address, and StartError if resolving or binding fails.
     """
     family, address = _resolve(host, port)
@@ -71,7 +74,14 @@ def bind_listener(host: str, port: int, *, listen: bool = True) -> Listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address[0] != "::"))
-        listener.bind(address)
+        try:
+            listener.bind(address)
+        except OSError as error:
+            if not may_be_absent or error.errno != errno.EADDRNOTAVAIL:
+                raise
+            listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+            listener.bind(address)
+            log.warning("address_absent", address=host, reason="nothing can connect until an interface has it")
         if listen:
             listener.listen(BACKLOG)
     except OSError as error:

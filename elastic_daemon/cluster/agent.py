@@ -18,17 +18,16 @@ import structlog
 from elastic_daemon.cluster.client_ports import ClientPorts
 from elastic_daemon.cluster.compatibility import node_protocol
 from elastic_daemon.cluster.head_monitor import SILENT_AFTER_S, HeadMonitor
-from elastic_daemon.cluster.rank_proxy import RankProxy
+from elastic_daemon.cluster.rank_proxy import HeadError, RankProxy
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller.nodes.head_failover import ReplicatedState
 from elastic_daemon.controller.protocol import Identity
 from elastic_daemon.errors import ConfigError, ElasticError, StartError
 from elastic_daemon.node.kv_pool.directory import PoolDirectory
-from elastic_daemon.node.network import get_interface_address
 from elastic_daemon.node.node import Node, NodeConfig
 from elastic_daemon.node.processes.launcher import ZygoteProcess, become_subreaper, reap_orphans
 from elastic_daemon.node.runtime.directory import RuntimeDir
-from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuDiscoveryError
+from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuDiscoveryError, count_node_ranks
 from elastic_daemon.node.watchdog.handler import WatchedRanks
 from elastic_daemon.node.watchdog.process import WatchdogState
 from elastic_daemon.node.watchdog.routes import serve_watchdog_routes
@@ -68,7 +67,6 @@ class AgentConfig:
     version: str
     device: Device
     ranks: int | None  # None: one rank on CPU, or as many as there are GPUs
-    interface: str  # the network interface for collectives between nodes
     once: bool = False  # exit with the daemon instead of waiting for the next one
     watchdog_flags: tuple[str, ...] = ()
     drain_timeout_s: float = 0.0  # for the ranks' requests and experts to move away after a stop signal
@@ -78,7 +76,7 @@ class AgentConfig:
         # The quarantine of real GPUs must survive a reboot, so they use the watchdog's default state directory.
         simulated = () if self.device is Device.CUDA else ("--state-dir", str(runtime_dir / "state"), "--simulated")
         options = *simulated, *self.watchdog_flags
-        return NodeConfig(self.device, WatchdogMode.SPAWN, options, address=get_interface_address(self.interface))
+        return NodeConfig(self.device, WatchdogMode.SPAWN, options, head_host="")
 
 
 class Agent:
@@ -103,9 +101,11 @@ class Agent:
         self._tasks = BackgroundTasks(self.on_error)
         self._events = EventLog()
         self._exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._zygote = ZygoteProcess((), config.interface, runtime.scratch)
+        self._zygote = ZygoteProcess((), runtime.scratch)
         self._kv_pool_dir = PoolDirectory(runtime, wanted=False)
         self._node = Node(config.for_node(runtime.path), self, self._events, runtime, fence, self._zygote.handle)
+        assert self._node.network is not None
+        self._network = self._node.network
         self._join_lock = asyncio.Lock()
         self._daemon_id = ""
         self._ready: m.AgentReady | None = None
@@ -117,7 +117,7 @@ class Agent:
         self._head_timeout_s = 0.0
         self._unready_reason: str | None = "joining the head node"  # as the head last reported
         self._logged_error: str | None = None
-        self._logged_errors: set[str] = set()
+        self._logged_errors: set[HeadError] = set()
         self._reported_watchdog = m.NodeWatchdogStatus()
         self._has_join_config = self._joined = self._has_ever_joined = False
         self._verdicts_resent = False  # to the current supervisor
@@ -151,18 +151,13 @@ class Agent:
             await self._tasks.drain(0.0)
 
     async def _find_gpus(self) -> None:
-        """Raises StartError or ConfigError."""
+        """Raises StartError."""
         try:
             await self._node.list_gpus()
         except GpuDiscoveryError as error:
             raise StartError(f"cannot list the GPUs of this node: {error}") from error
-        ranks, count = self._config.ranks, len(self._node.gpus or ())
-        if not count:
+        if not self._node.gpus:
             raise StartError(f"this node has no usable GPU. Check `nvidia-smi -L` and ${VISIBLE_DEVICES_ENV}")
-        if ranks is not None and ranks < count:
-            raise ConfigError(f"--ranks {ranks}: this node has {count} GPUs. Select some in ${VISIBLE_DEVICES_ENV}")
-        if ranks is not None and ranks > count:  # a failed GPU must not keep the others out of service
-            log.warning("gpus_missing", reason=f"--ranks {ranks}: this node joins with only {count} GPUs")
 
     # The node's owner
 
@@ -254,14 +249,14 @@ class Agent:
                 self._client_policy = None
             await asyncio.sleep(SLOW_RETRY_INTERVAL_S if self._head.silent_s > HEAD_LOST_AFTER_S else RETRY_INTERVAL_S)
 
-    def _log_unreachable(self, error: str | None) -> None:
+    def _log_unreachable(self, error: HeadError | None) -> None:
         """Log each reason once per outage, which None ends. A Service without endpoints alternates between two."""
         if error is None:
             self._logged_errors.clear()
         elif error not in self._logged_errors:
             self._logged_errors.add(error)
-            log.warning("head_unreachable", reason=error)
-        self._logged_error = error
+            log.warning(error.event, reason=error.reason)
+        self._logged_error = None if error is None else error.reason
 
     def _check_head(self) -> None:
         """Free the GPUs if no head has responded for too long."""
@@ -295,16 +290,18 @@ class Agent:
         state = "" if self._state is None or self._config.once else encode(self._state).decode()
         name, version, gpus = self._config.name, self._config.version, self._node.gpus or ()
         pids = {pid for rank in ranks for pid in rank.pids}
-        links = not pids.isdisjoint(self._proxy.cut_off), self._node.probe_address
+        is_cut_off = not pids.isdisjoint(self._proxy.cut_off)
         return m.AgentHello(
-            name, version, gpus, ranks, self._daemon_id, *store, node_protocol(), state, self._config.once, *links
-        )
+            name, version, gpus, ranks, self._daemon_id, *store, node_protocol(), state, self._config.once, is_cut_off,
+            rank_limit=self._config.ranks,
+        )  # fmt: skip
 
     async def _on_message(self, message: m.ToAgent) -> None:
         match message:
             case m.JoinConfig():
                 self._has_join_config, self._verdicts_resent = True, False
                 self._log_unreachable(None)
+                self._network.head_host = self._proxy.head_ip
                 if message.has_returned:
                     self._proxy.reconnect_ranks()
                 own_timeout_s = self._config.head_timeout_s
@@ -313,7 +310,7 @@ class Agent:
             case m.JoinRejected(reason, final):
                 if final:  # if the head was upgraded, a restart with the installed code may help
                     return self._stop(1 if self._has_ever_joined else ConfigError.exit_code, reason)
-                self._log_unreachable(reason)
+                self._log_unreachable(HeadError(reason))
                 raise ConnectionRefusedError(reason)
             case m.JoinAccepted():
                 self._joined = self._has_ever_joined = True
@@ -347,6 +344,13 @@ class Agent:
 
     async def _join(self, invitation: m.JoinConfig) -> None:
         """Configure the head's model, once per daemon, and report the result."""
+        supervisor = self._supervisor
+        if self._network.refresh() and not self._node.ranks.pids:  # no rank could start here
+            while self._supervisor is supervisor and self._network.refresh():
+                await asyncio.sleep(RETRY_INTERVAL_S)
+            if self._supervisor is not supervisor:
+                return None
+        self._node.report_network()
         async with self._join_lock:
             await self._switch_daemon(invitation)
             if not self._node.ranks.pids:
@@ -359,6 +363,7 @@ class Agent:
                 return self._stop(error.exit_code, str(error))
             self._node.copies.report_all()
             self.report(self._ready)
+            self._node.report_network()  # now the head knows the outdated ranks again
             if (gpus := self._node.watchdog_handler.last_list) is not None:
                 self.report(gpus)
 
@@ -372,7 +377,7 @@ class Agent:
         if self._daemon_id != invitation.daemon_id or self._configure_request != invitation.configure:
             if self._configure_request is not None:
                 self._drain_deadline, self._state, self._ready = 0.0, None, None
-                previous, self._zygote = self._zygote, ZygoteProcess((), self._config.interface, self._runtime.scratch)
+                previous, self._zygote = self._zygote, ZygoteProcess((), self._runtime.scratch)
                 await self._node.replace_zygote(self._zygote.handle)
                 previous.kill()
                 self._kv_pool_dir.close()
@@ -384,11 +389,12 @@ class Agent:
         node = self._node
         model = await node.configure(request)
         if node.gpus is None:
-            await node.simulate_gpus((self._config.ranks or 1) * model.tp_size)
+            await node.simulate_gpus((self._config.ranks or 1) * model.tp_size, request.ranks_per_gpu)
             node.start()
         gpus = node.gpus or ()
         self._kv_pool_dir.wanted = request.kv_pool
-        await node.size_kv_pool(min(request.max_ranks, len(gpus) * request.ranks_per_gpu // model.tp_size))
+        ranks = count_node_ranks(len(gpus), request.ranks_per_gpu, model.tp_size, self._config.ranks)
+        await node.size_kv_pool(min(request.max_ranks, ranks))
         return m.AgentReady(model, gpus)
 
     # Periodic checks
@@ -442,7 +448,7 @@ class Agent:
         if self._joined and self._head.silent_s < SILENT_AFTER_S:
             return f"joined the head node; local ranks: {len(self._node.ranks.pids)}"
         if self._has_join_config and not self._joined:
-            return "joining the head node: comparing the model"
+            return f"joining the head node: {self._network.error or 'comparing the model'}"
         kept = f", keeping {count} ranks" if (count := len(self._node.ranks.pids)) else ""
         return f"waiting for the head node{kept}" + (f" ({self._logged_error})" if self._logged_error else "")
 

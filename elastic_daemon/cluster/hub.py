@@ -143,7 +143,6 @@ class NodeListener:
 
     listener: socket.socket
     context: ssl.SSLContext
-    interface: str  # the network interface for collectives between nodes
 
 
 def make_hub_child(node_listener: NodeListener, runtime_dir: Callable[[], Path]) -> LoopChild:

@@ -6,13 +6,14 @@ depend on DNS.
 
 import asyncio
 import contextlib
+import errno
 import os
 import socket
 import ssl
 import time
 from functools import partial
 from ipaddress import IPv4Address
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 import aiohappyeyeballs
 
@@ -35,6 +36,7 @@ HANDSHAKE_TIMEOUT_MESSAGE: Final = (
     "connected, but the handshake timed out: check the latency, the MTU, and whether the head node is stalled"
 )
 HOLD_TIMEOUT_S: Final = 10.0  # a held connection is closed, and its rank opens another
+NO_ROUTE_ERRNOS: Final = (errno.EADDRNOTAVAIL, errno.ENETDOWN, errno.ENETUNREACH)
 ZMQ_ENDPOINTS: Final = ("input", "output")  # ZMQ reconnects silently, so a broken connection loses messages
 
 _failed_at: dict[str, float] = {}
@@ -97,6 +99,19 @@ class HeadAddress(NamedTuple):
         return f"{self.address}:{self.port}"
 
 
+class HeadError(NamedTuple):
+    reason: str
+    event: str = "head_unreachable"  # under which it is logged
+
+    @classmethod
+    def describe(cls, head: HeadAddress, error: Exception) -> Self:
+        reason = f"{head}: {getattr(error, 'strerror', None) or error}"
+        if isinstance(error, socket.gaierror):
+            return cls(reason, "first_host_unknown")
+        has_no_route = isinstance(error, OSError) and error.errno in NO_ROUTE_ERRNOS
+        return cls(reason, "first_host_without_route") if has_no_route else cls(reason)
+
+
 async def connect_to_head(
     head: HeadAddress, context: ssl.SSLContext, endpoint: Endpoint, head_id: str = ""
 ) -> StreamPair:
@@ -140,7 +155,12 @@ class RankProxy:
         self._agent_task: asyncio.Task[Any] | None = None
         self._generation = 0  # of the connections whose loss counts
         self.store_host, self.store_port = "", 0
-        self.last_error: str | None = None  # of the last attempt to reach the head node
+        self.last_error: HeadError | None = None  # of the last attempt to reach the head node
+
+    @property
+    def head_ip(self) -> str:
+        """Where the head was last found."""
+        return self._head_address.address
 
     @property
     def unacked_s(self) -> float:
@@ -168,7 +188,7 @@ class RankProxy:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     head = HEAD_DECODER.decode(await remote.reader.readline())
         except (OSError, InvalidMessage) as error:
-            self.last_error = f"{self._address}: {getattr(error, 'strerror', None) or error}"
+            self.last_error = HeadError.describe(self._address, error)
             return None
         return None if head is None else (head, address)
 
@@ -250,7 +270,7 @@ class RankProxy:
         try:
             remote = await connect_to_head(self._head_address, self._context, endpoint, self._head_id)
         except OSError as error:
-            self.last_error = f"{self._address}: {error.strerror or error}"
+            self.last_error = HeadError.describe(self._address, error)
             return
         self.last_error = None
         if is_agent:

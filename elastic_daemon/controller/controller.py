@@ -299,6 +299,8 @@ class Controller:
             case p.LinksProbed():
                 self.parking.on_probed(event)
                 self.coordinator.regroup_if_ready()
+            case p.NetworkChanged():
+                self.faults.on_network_changed(event)
             case p.GroupProgress():
                 self.parking.on_progress(event)
             case p.NodeLeaving():

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from elastic_daemon.wire.sockets import accept_forever
+from elastic_daemon.wire.sockets import accept_forever, bind_source
 
 MESSAGE: Final = bytes(32 << 10)
 """Several jumbo frames, and less than a socket's buffer."""
@@ -44,12 +44,15 @@ async def answer_probes(listener: socket.socket) -> None:
         await accept_forever(listener, discard)
 
 
-def probe_links(peers: Mapping[str, Address]) -> tuple[list[str], list[str]]:
+def probe_links(peers: Mapping[str, Address], source: str = "") -> tuple[list[str], list[str]]:
     """Return the peers that no attempt has reached, and the others for which one was late. Raise OSError."""
     with contextlib.ExitStack() as sockets:
 
         def start(peer: str) -> _Attempt:
-            return _Attempt(sockets.enter_context(socket.socket()), peers[peer])
+            sock = sockets.enter_context(socket.socket())
+            with contextlib.suppress(OSError):  # if the address is gone, the peers' probes show that
+                bind_source(sock, source)
+            return _Attempt(sock, peers[peer])
 
         attempts = {peer: [start(peer) for _ in range(FIRST_ATTEMPTS)] for peer in peers}
         late = _wait(attempts, lambda shares: min(shares) == 1)

@@ -1,19 +1,17 @@
-"""Network helpers: loopback and interface addresses, RDMA port monitoring, and warnings about NCCL's fabrics."""
+"""Network helpers: a loopback listener, RDMA port monitoring, and warnings about NCCL's fabrics."""
 
 import contextlib
 import ctypes.util
-import fcntl
 import os
 import re
 import resource
 import socket
-import struct
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import structlog
 
-from elastic_daemon.errors import ConfigError, ElasticError
+from elastic_daemon.errors import ElasticError
 from elastic_daemon.node.processes.exit_status import RDMA_PORT_DOWN
 from elastic_daemon.wire.sockets import BACKLOG
 
@@ -22,7 +20,6 @@ log = structlog.get_logger(__name__)
 IPV6_PROBE_TIMEOUT_S = 0.2
 RDMA_RETRY_TIMEOUT_S = 10.0  # NCCL may not use the lost port, and a group that only lost a member regroups sooner
 MIN_MEMLOCK_BYTES = 1 << 30  # NCCL recommends no limit; common limits are 64 KiB and 8 MiB
-_SIOCGIFADDR = 0x8915
 _CAP_IPC_LOCK = 14
 
 
@@ -45,29 +42,6 @@ def _has_ipv6() -> bool:
     except OSError:
         return False
     return True
-
-
-def get_interface_address(interface: str) -> str:
-    """Return the first IPv4 address of a network interface. Raises OSError if it has none."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        ifreq = fcntl.ioctl(sock, _SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
-    return socket.inet_ntoa(ifreq[20:24])
-
-
-def find_interface(address: str) -> str:
-    """Return the name of the interface whose first IPv4 address is `address`, for gloo and NCCL. Raises ConfigError."""
-    for _, name in socket.if_nameindex():
-        with contextlib.suppress(OSError):
-            if get_interface_address(name) == address:
-                return name
-    raise ConfigError(f"no network interface of this node has {address} as its first IPv4 address")
-
-
-def get_source_address(address: str, port: int) -> str:
-    """Return the local address from which packets to `address` are sent. Raises OSError."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.connect((address, port))  # sends nothing
-        return str(sock.getsockname()[0])
 
 
 class RdmaPortMonitor:

@@ -7,21 +7,24 @@ the agent relays for a worker node's.
 import asyncio
 import contextlib
 import os
-import socket
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, assert_never
 
+import structlog
+
 from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread, run_with_restart
-from elastic_daemon.controller.protocol import Identity, LinksProbed, WeightFile
+from elastic_daemon.controller.protocol import Identity, LinksProbed, NetworkChanged, WeightFile
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
 from elastic_daemon.node.adapter_files import AdapterFiles
-from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, is_checkpoint_cached, list_weight_files
+from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, list_weight_files
 from elastic_daemon.node.checkpoint_watch import watch_checkpoint
 from elastic_daemon.node.expert_copies.store import CopyStore
+from elastic_daemon.node.interfaces import Interface, Network, NetworkVariables
 from elastic_daemon.node.kv_pool.manager import NodePool, PoolSnapshot
-from elastic_daemon.node.link_probe import answer_probes, probe_links
+from elastic_daemon.node.link_probe import probe_links
+from elastic_daemon.node.network_monitor import NetworkMonitor
 from elastic_daemon.node.processes.launcher import ZygoteClient, ZygoteHandle
 from elastic_daemon.node.ranks import RankProcesses
 from elastic_daemon.node.runtime.directory import RuntimePaths
@@ -35,7 +38,6 @@ from elastic_daemon.node.weight_hashing import WeightHasher
 from elastic_daemon.settings.schema import Device, WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire import node_messages as m
-from elastic_daemon.wire.sockets import BACKLOG
 from elastic_daemon.wire.zygote_messages import (
     AccessResult,
     CheckAccess,
@@ -45,6 +47,8 @@ from elastic_daemon.wire.zygote_messages import (
     ModelInfo,
 )
 from watchdog.heartbeat.writer import page_path
+
+log = structlog.get_logger(__name__)
 
 EXIT_TIMEOUT_S: Final = 3.0
 """For killed ranks. The driver of a lost GPU may hold one forever."""
@@ -56,7 +60,7 @@ class NodeConfig:
     watchdog: WatchdogMode
     watchdog_options: tuple[str, ...]
     runs_ranks: bool = True  # False for a head whose ranks all run on other nodes
-    address: str | None = None  # of the interface that ranks use between nodes, if there can be several
+    head_host: str | None = None  # as in --hosts-listen, if ranks connect between nodes; "" until an agent has found it
 
 
 @dataclass(frozen=True)
@@ -115,11 +119,12 @@ class Node:
         self._hasher = WeightHasher(None if snapshot is None else snapshot.weight_digests)
         self._request: Configure | None = None
         self.model: ModelInfo | None = None
-        self.probe_address: tuple[str, int] | None = None
-        if config.address is not None:
-            listener = socket.create_server((config.address, 0), backlog=BACKLOG)
-            self.probe_address = listener.getsockname()
-            self._tasks.spawn(answer_probes(listener))
+        self.network: NetworkMonitor | None = None
+        self._nccl_interfaces: dict[Identity, tuple[Interface, ...]] = {}  # with which each rank was started
+        if config.head_host is not None:
+            variables = NetworkVariables.read(os.environ)
+            self.network = NetworkMonitor(variables, config.head_host, fence, self._on_network_change)
+            self._tasks.spawn(run_with_restart("network", self.network.run))
         if snapshot is None:
             remove_heartbeat_pages(runtime.stable_path)
 
@@ -233,6 +238,8 @@ class Node:
         match command:
             case m.FenceEpoch(epoch):
                 self._fence.fence(epoch)
+                if self.network is not None:
+                    self.network.refresh()  # for the regroup that follows
                 self._owner.report(m.EpochFenced(epoch))
             case m.StartRank():
                 self.rank_gpus[command.rank, command.incarnation] = command.gpus
@@ -250,6 +257,9 @@ class Node:
                 self._tasks.spawn(self._adapters.handle(command))
             case m.ProbePeers():
                 self._tasks.spawn(self._probe(command))
+            case m.PeerAddresses(addresses):
+                if self.network is not None:
+                    self.network.peers = addresses
             case m.PrefetchCheckpoint():
                 if self._config.runs_ranks and self._request and self.model and self.model.directory:
                     self._tasks.spawn(self._checkpoint.prefetch(Path(self.model.directory), self._request.arguments))
@@ -257,20 +267,21 @@ class Node:
                 assert_never(command)
 
     async def _probe(self, command: m.ProbePeers) -> None:
+        if self.network is not None:
+            self.network.refresh()  # the group may have stalled because of a new address
         with contextlib.suppress(OSError):  # a shortage here says nothing about the links
-            unreachable, lossy = await run_in_daemon_thread(partial(probe_links, command.peers))
+            unreachable, lossy = await run_in_daemon_thread(partial(probe_links, command.peers, self._fence.address))
             self._owner.report(LinksProbed(command.serial, tuple(unreachable), tuple(lossy)))
 
     async def _start_rank(self, command: m.StartRank) -> None:
         identity = command.rank, command.incarnation
         await self._owner.check_runtime_dir()
-        if self._config.device is Device.CUDA:
-            await self.ranks.wait_for_predecessor(command.rank)
-        if command.is_light and await self._is_full_start_faster():
-            command = replace(command, is_light=False)
+        await self.ranks.wait_for_predecessor(command.rank)
         try:
             await self._adapters.wait_until_complete()
-            pids = await self.ranks.fork(self.kv_pool.assign(self._make_fork_request(command)))
+            pids = await self.ranks.fork(
+                self.kv_pool.assign(self._make_fork_request(command, self._bind_network(identity)))
+            )
         except ControlClosed:
             return  # the zygote has exited, which stops the owner
         except ElasticError as error:
@@ -278,16 +289,7 @@ class Node:
             return self._owner.report(m.RankForkFailed(*identity, str(error)))
         self._owner.report(m.RankForked(*identity, pids))
 
-    async def _is_full_start_faster(self) -> bool:
-        """Return True on CPU with a cached checkpoint, where a light start saves no time and adds a respread.
-
-        A GPU receives experts from its peers many times faster than vLLM loads them, even from the page cache.
-        """
-        if self._config.device is Device.CUDA or not (self._request and self.model and self.model.directory):
-            return False
-        return await is_checkpoint_cached(Path(self.model.directory), self._request.arguments)
-
-    def _make_fork_request(self, command: m.StartRank) -> ForkRank:
+    def _make_fork_request(self, command: m.StartRank, nccl_ifname: str | None = None) -> ForkRank:
         runtime = self._runtime
         return ForkRank(
             rank=command.rank,
@@ -295,7 +297,7 @@ class Node:
             members=command.members,
             slots=command.slots,
             tp_size=len(command.gpus),
-            gpus=command.gpus if self._request and self._request.device is Device.CUDA else (),
+            gpus=command.gpus,
             log_level=command.log_level,
             control_socket=runtime.control_socket,
             fence_word=str(runtime.fence_word),
@@ -306,6 +308,7 @@ class Node:
             output_address=runtime.zmq_addresses["output_address"],
             is_light=command.is_light,
             adapters_dir=str(runtime.adapters_dir) if self._request and self._request.runtime_lora else None,
+            nccl_ifname=nccl_ifname,
         )
 
     def _on_rank_report(self, report: m.RankExited | m.RankReaped) -> None:
@@ -315,8 +318,49 @@ class Node:
 
     def _forget_rank(self, identity: Identity) -> None:
         self.rank_gpus.pop(identity, None)
+        self._nccl_interfaces.pop(identity, None)
         self.kv_pool.on_rank_exit(identity)
         try_unlink(page_path(self._runtime.stable_path, identity[1]))
+
+    # The network for collectives
+
+    def report_network(self) -> None:
+        """Tell the supervisor this node's address, and the ranks that are still on an earlier one."""
+        if self.network is not None and self.network.probe_address is not None:
+            self._owner.report(m.NodeAddress(*self.network.probe_address))
+            if outdated := self._find_outdated():
+                self._owner.report(NetworkChanged(outdated))
+
+    def _bind_network(self, identity: Identity) -> str | None:
+        """Return NCCL's interfaces for a new rank. Raise ElasticError if the network is unavailable."""
+        if self.network is None:
+            return None
+        if self.network.refresh() or self.network.network is None:
+            raise ElasticError(self.network.error)
+        self._nccl_interfaces[identity] = self.network.network.nccl
+        return self.network.network.nccl_ifname
+
+    def _find_outdated(self) -> tuple[Identity, ...]:
+        """NCCL looks its addresses up once per process, whereas the ranks' own sockets follow in the next regroup."""
+        if self._config.device is not Device.CUDA or self.network is None or self.network.network is None:
+            return ()
+        current = self.network.network.nccl
+        return tuple(identity for identity, used in self._nccl_interfaces.items() if used != current)
+
+    def _on_network_change(self, previous: Network | None) -> None:
+        assert self.network is not None and self.network.probe_address is not None
+        self._owner.report(m.NodeAddress(*self.network.probe_address))
+        if previous is None:
+            return
+        for identity in self.ranks.pids:  # those of an earlier supervisor are not on record
+            self._nccl_interfaces.setdefault(identity, previous.nccl)
+        present = {one.address for one in self.network.interfaces}
+        for identity in (outdated := self._find_outdated()):
+            used = self._nccl_interfaces[identity]
+            log.warning("nccl_network_outdated", rank=identity[0], uses=", ".join(map(str, used)))
+            if any(one.address not in present for one in used):  # it could never connect again
+                self.ranks.kill(identity, dump_stacks=False)
+        self._owner.report(NetworkChanged(outdated))
 
 
 def _make_gpu_records(config: NodeConfig) -> GpuRecords:

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, fi
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag
+from elastic_daemon.settings.node_address import ANY_ADDRESS, split_address
 from elastic_daemon.settings.resolve import CONFIG_FLAG, table_to_flags, to_flag
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.settings.values import parse_number
@@ -336,9 +337,7 @@ class Settings(BaseModel):
     def _check_hosts_listen(cls, value: str | None, info: ValidationInfo) -> str | None:
         if value is None:
             return None
-        address, _, port = value.rpartition(":")
-        if not re.fullmatch(r"[0-9.]+", address) or not is_port(port):
-            raise ValueError("expected the IPv4 address of an interface and a port, such as 10.0.0.1:7700")
+        split_address(value)
         if info.data.get("watchdog") is WatchdogMode.OFF:
             raise ValueError("cannot be combined with --watchdog off: the watchdog determines the usable GPUs")
         return value
@@ -382,6 +381,8 @@ class Settings(BaseModel):
     @field_validator("agents")
     @classmethod
     def _check_agents(cls, value: AgentLauncher | None, info: ValidationInfo) -> AgentLauncher | None:
+        if value is not None and (info.data.get("hosts_listen") or "").startswith(f"{ANY_ADDRESS}:"):
+            raise ValueError(f"its agents connect to --hosts-listen, so give an address or a name, not {ANY_ADDRESS}")
         if value is not None and not _ranks_per_node(info.data):
             raise ValueError("requires --hosts-listen, and each agent's ranks in --local-ranks or --ranks-per-host")
         return value

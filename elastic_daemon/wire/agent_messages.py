@@ -53,7 +53,7 @@ class AgentHello:
     rendezvous store at `store_host` and `store_port`. `protocol` is the fingerprint of the agent's messages. `state` is
     its last `ReplicatedState`, still encoded, so that an agent with another protocol can be told why it is refused.
     For the same reason, the fields keep their names. An agent that runs `once` exits with the daemon. If it
-    `is_cut_off`, its ranks have lost messages of the front end. It answers link probes at `probe_address`.
+    `is_cut_off`, its ranks have lost messages of the front end.
     """
 
     host: str
@@ -67,7 +67,7 @@ class AgentHello:
     state: str = ""
     once: bool = False
     is_cut_off: bool = False
-    probe_address: tuple[str, int] | None = None
+    rank_limit: int | None = None  # its other GPUs are spares
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,15 @@ They are method calls on the head node, and cross the agent's connection on a wo
 from dataclasses import dataclass, field
 from typing import Any
 
-from elastic_daemon.controller.protocol import CopiesDropped, CopiesListed, GpuSeen, LinksProbed, Standstill, WeightFile
+from elastic_daemon.controller.protocol import (
+    CopiesDropped,
+    CopiesListed,
+    GpuSeen,
+    LinksProbed,
+    NetworkChanged,
+    Standstill,
+    WeightFile,
+)
 from elastic_daemon.wire.zygote_messages import DownloadProgress
 
 
@@ -117,9 +125,16 @@ class ProbePeers:
     peers: dict[str, tuple[str, int]]
 
 
+@dataclass(frozen=True)
+class PeerAddresses:
+    """The `addresses` on which all nodes run collectives."""
+
+    addresses: tuple[str, ...]
+
+
 NodeCommand = (
     StartRank | KillRank | WatchLifeline | FenceEpoch | ReleaseGpu | PrefetchCheckpoint | KnownCopies
-    | AdapterFileCommand | ProbePeers
+    | AdapterFileCommand | ProbePeers | PeerAddresses
 )  # fmt: skip
 
 
@@ -198,7 +213,16 @@ class AdapterFileReply:
     error: str = ""
 
 
+@dataclass(frozen=True)
+class NodeAddress:
+    """The node runs collectives on `address`, and answers link probes there on `probe_port`."""
+
+    address: str
+    probe_port: int
+
+
 NodeReport = (
     DownloadProgress | RankForked | RankForkFailed | RankExited | RankReaped | EpochFenced | NodeGpus | NodeVerdict
-    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | AdapterFileReply | LinksProbed
+    | Standstill | CopiesListed | CopiesDropped | CheckpointStatus | AdapterFileReply | LinksProbed | NodeAddress
+    | NetworkChanged
 )  # fmt: skip

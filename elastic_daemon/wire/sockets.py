@@ -1,6 +1,7 @@
 """Accepts and watches plain sockets in an event loop, so that they can still be passed to another process."""
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Awaitable, Callable
 from typing import NoReturn
@@ -38,3 +39,10 @@ async def accept_forever(listener: socket.socket, handler: Callable[[socket.sock
             tasks.add(task := asyncio.ensure_future(handler(connection)))
             task.add_done_callback(tasks.discard)
             await asyncio.sleep(0)
+
+
+def bind_source(sock: socket.socket, address: str) -> None:
+    """Connect from this address, so that replies and routing rules use its interface. Raise OSError."""
+    with contextlib.suppress(OSError):  # some sandboxes lack it
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_BIND_ADDRESS_NO_PORT, 1)  # a port of its own would use them up
+    sock.bind((address, 0))

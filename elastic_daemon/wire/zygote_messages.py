@@ -55,7 +55,8 @@ class ForkRank:
     paths are `fence_word`, `scratch_dir`, `heartbeat_dir` and `host_copies_dir` (null without host copies).
     `kv_pool_dir` holds the node's KV pool (null without one), in which the rank's shards may allocate `kv_pool_bytes`
     in total. With 0 bytes, the rank only reads. If it `is_light`, it may read only a few experts. `adapters_dir` has
-    the LoRA adapters that are loaded while serving, and is null if none can be.
+    the LoRA adapters that are loaded while serving, and is null if none can be. `nccl_ifname` is null in a daemon
+    with one node. Otherwise it selects the interfaces of NCCL, unless it is empty.
     """
 
     rank: int
@@ -76,6 +77,7 @@ class ForkRank:
     kv_pool_bytes: int = 0
     is_light: bool = False
     adapters_dir: str | None = None
+    nccl_ifname: str | None = None
 
     @property
     def title(self) -> str:

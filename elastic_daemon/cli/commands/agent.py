@@ -4,16 +4,11 @@ import argparse
 import asyncio
 import contextlib
 import os
-import re
 import signal
-import socket
 import ssl
 import time
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
-
-import structlog
 
 from elastic_daemon import __version__
 from elastic_daemon.api.listeners import bind_listener
@@ -22,14 +17,15 @@ from elastic_daemon.cluster.agent import Agent, AgentConfig
 from elastic_daemon.cluster.client_ports import ClientPorts, PortsConfig
 from elastic_daemon.cluster.health_server import HealthServer
 from elastic_daemon.cluster.rank_proxy import HeadAddress, RankProxy
-from elastic_daemon.errors import NETWORK_DOWN_ERRNOS, ConfigError
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.head.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
-from elastic_daemon.node.network import find_interface, get_source_address
+from elastic_daemon.node.interfaces import NetworkVariables
 from elastic_daemon.node.processes.launcher import warn_if_no_home
 from elastic_daemon.node.processes.startup import reserve_title_space
 from elastic_daemon.node.resources import warn_if_oom_kills_cgroup
 from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.settings.environment import require_modelscope
+from elastic_daemon.settings.node_address import split_address
 from elastic_daemon.settings.schema import DEFAULT_AGENT_DRAIN_TIMEOUT_S, FOREVER_S, MAX_RANKS, Settings, is_port
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.logs import configure_logging
@@ -38,16 +34,11 @@ from watchdog.system.linux import has_controlling_terminal
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 from watchdog.system.stop_signals import STOP_SIGNALS, defer_stop_signal, take_deferred_stop_signal
 
-log = structlog.get_logger(__name__)
-
 SHARED_SETTINGS: Final = (
     "hosts_key", "device", "runtime_dir", "host", "shutdown_timeout", "watchdog_flags", "ssl_certfile", "ssl_keyfile",
     "ssl_ca_certs", "ssl_cert_reqs",
 )  # fmt: skip
 """Flags that are also settings of `serve`, and are validated in the same way."""
-
-RESOLVE_RETRY_S: Final = 1.0
-"""Interval between attempts to resolve the head node's name and find a route to it."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +85,7 @@ def join_head_node(
     if not all(map(is_port, ports)) or len({*ports}) < len(ports):
         raise ConfigError(f"{', '.join(map(str, ports))}: expected distinct client ports from 1 to 65535")
     require_modelscope(os.environ)
+    NetworkVariables.read(os.environ)
     assert settings.hosts_key is not None
     context = load_client_context(settings.hosts_key)
     for port in ports:  # fail now, and not once the node has joined
@@ -104,10 +96,9 @@ def join_head_node(
     configure_logging()
     warn_if_oom_kills_cgroup()
     warn_if_no_home()
-    interface = find_interface(_wait_for_local_address(head, notifier))
     timeouts = min(options.drain_timeout_s, FOREVER_S), options.head_timeout_s
     config = AgentConfig(
-        name, __version__, settings.device, ranks, interface, options.once, settings.watchdog_flags, *timeouts,
+        name, __version__, settings.device, ranks, options.once, settings.watchdog_flags, *timeouts,
     )  # fmt: skip
     drain_timeout_s = min(settings.shutdown_timeout, FOREVER_S)
     clients = ClientPorts(
@@ -160,33 +151,9 @@ async def _run_agent_loop(
 
 
 def _parse_head_address(text: str) -> HeadAddress:
-    address, _, port = text.rpartition(":")
-    if not address or not is_port(port):
-        raise ConfigError(f"{text or 'no head node'}: expected the ADDRESS:PORT of the head node's --hosts-listen")
-    return HeadAddress(address, int(port))
-
-
-def _wait_for_local_address(head: HeadAddress, notifier: SystemdNotifier) -> str:
-    """Return the local address from which the head node is reached, waiting for DNS and routing if necessary.
-
-    In Kubernetes the name resolves only once the head pod exists. InfiniBand or a bond may come up after the network
-    counts as online.
-    """
-    if not has_controlling_terminal():  # then SIGHUP can only be a reload request
-        signal.signal(signal.SIGHUP, lambda *_: None)
-    logged = ""
-    while True:
-        try:
-            return get_source_address(*head)
-        except (OSError, UnicodeError) as error:
-            reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
-            unknown = isinstance(error, socket.gaierror) and not re.fullmatch(r"[0-9.]+", head.address)
-            if not unknown and not (isinstance(error, OSError) and error.errno in NETWORK_DOWN_ERRNOS):
-                raise ConfigError(f"cannot reach the head node at {head}: {reason}") from error
-        if reason != logged:
-            logged = reason
-            log.warning(
-                "first_host_unknown" if unknown else "first_host_without_route", name=head.address, reason=reason
-            )
-        notifier.tick(partial(str, f"waiting for the head node ({head.address}: {reason})"), serving=False)
-        time.sleep(RESOLVE_RETRY_S)
+    try:
+        return HeadAddress(*split_address(text))
+    except ValueError as error:
+        raise ConfigError(
+            f"{text or 'no head node'}: not the ADDRESS:PORT of a head's --hosts-listen: {error}"
+        ) from error

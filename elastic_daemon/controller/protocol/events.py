@@ -94,6 +94,14 @@ class LinksProbed:
 
 
 @dataclass(frozen=True)
+class NetworkChanged:
+    """The collectives of `node` belong on another address. Its `outdated` ranks follow only by restarting."""
+
+    outdated: tuple[Identity, ...] = ()
+    node: str = ""
+
+
+@dataclass(frozen=True)
 class GroupProgress:
     """Sent twice a second. Requests have waited `stalled_s` for a step, and the front end has delivered `tokens`."""
 
@@ -445,6 +453,7 @@ class GpusSeen:
     """The watchdog's complete GPU list. A GPU that is not listed is considered missing."""
 
     gpus: tuple[GpuSeen, ...]
+    rank_limits: tuple[tuple[str, int | None], ...] = ()  # the most ranks that each worker node may run
 
 
 @dataclass(frozen=True)
@@ -588,6 +597,7 @@ Event = (
     | HostReturned
     | HostAwaited
     | LinksProbed
+    | NetworkChanged
     | GroupProgress
     | NodeLeaving
     | NodeReplacement

@@ -14,7 +14,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.rank_starts import CapacityManager
 from elastic_daemon.controller.capacity.verdicts import SuspectTracker
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.membership import RankRecord, RankState
+from elastic_daemon.controller.membership import MEMBER_STATES, RankRecord, RankState
 from elastic_daemon.controller.recovery.link_graph import choose_removal, pair_up
 from elastic_daemon.controller.recovery.parking import Parking
 from elastic_daemon.controller.recovery.record import Fault, Recovery
@@ -84,6 +84,25 @@ class CollectiveFaultHandler:
             core.record_event("standstill", epoch=event.epoch, reason=event.reason)
             self.fence_now(Fault(core.now, None, event.reason))
             self._coordinator.extend_timeouts(event.patience_s)
+
+    def on_network_changed(self, event: p.NetworkChanged) -> None:
+        """Reconnect the group, and blame no rank. A quiesce would hang if the old address is gone.
+
+        Outdated ranks still work, so they restart only if the group can spare them.
+        """
+        core, coordinator, epoch = self._core, self._coordinator, self._core.epoch
+        cause = f"the network of {f'node {event.node}' if event.node else 'the head node'} changed"
+        self._parking.restart_probe()
+        outdated = [record for identity in event.outdated if (record := core.ranks.current(*identity))]
+        num_members = sum(record.state in MEMBER_STATES for record in outdated)
+        if self._capacity.may_restore and (not num_members or core.can_spare(num_members)):
+            coordinator.exclude_ranks({record.rank: cause for record in outdated}, kill=True, dump_stacks=False)
+        is_connected = core.epoch == epoch and core.phase in (*COMPUTING_PHASES, Phase.REGROUPING)
+        if is_connected and self._capacity.ranks_on(event.node, *MEMBER_STATES):
+            coordinator.begin_recovery(cause).add_fault(cause)
+            coordinator.fence_new_epoch()
+        elif core.epoch == epoch:
+            coordinator.regroup_if_ready()  # it may have waited for the probe
 
     def fence_now(self, fault: Fault) -> None:
         """Fence without waiting for a process exit. This counts toward the fault streak, or it could repeat forever."""

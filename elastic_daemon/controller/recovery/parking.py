@@ -181,6 +181,13 @@ class Parking:
             core.emit(p.ProbeLinks(self._serial, tuple(sorted(nodes))))
         return self._probe is not None
 
+    def restart_probe(self) -> None:
+        """Discard the running probe, which tests an address that is no longer in use."""
+        if self._probe is not None:
+            self._probe = None
+            self._core.deadlines.disarm(Deadline.PROBE)
+            self.probe_links()
+
     def on_probed(self, event: p.LinksProbed) -> None:
         if self._probe is not None and event.serial == self._probe.serial:
             self._probe.answers[event.node] = event

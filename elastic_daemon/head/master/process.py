@@ -113,8 +113,7 @@ class Master:
         self._supervision = NotifyConfig.pop_from_env()
         self._notify_socket = NotifySocket(self._supervision.address)
         become_subreaper()
-        interface = None if node_listener is None else node_listener.interface
-        self._zygote = ZygoteProcess(listeners, interface, runtime.scratch, gpuless)
+        self._zygote = ZygoteProcess(listeners, runtime.scratch, gpuless)
         self._supervisor = Child(self._spawn_supervisor, SUPERVISOR_POLICY)
         self._auxiliaries: dict[str, Child[Any]] = {}
         if node_listener is not None:

@@ -8,10 +8,11 @@ from dataclasses import dataclass, replace
 from elastic_daemon.cluster.head_monitor import SLOW_SEARCH_INTERVAL_S
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, GpuPool
+from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.nodes.head_failover import Adoption
+from elastic_daemon.errors import StartError
 from elastic_daemon.head.supervisor.links import head_node
 from elastic_daemon.head.supervisor.links.build import Links
 from elastic_daemon.head.supervisor.rendezvous.store import RendezvousStore
@@ -86,19 +87,12 @@ class Startup:
 
     def _make_controller(self, config: StartupConfig) -> Controller:
         links, settings, model = self.links, self.links.get_settings(), config.model_info
-        local_gpus, pool_bytes = links.head_node.gpus, links.head_node.kv_pool.rank_bytes
+        pool_bytes = links.head_node.kv_pool.rank_bytes
         links.metrics.kv_pool_bytes.set(pool_bytes)
         # Worker nodes size their own pools, whatever the head node's size is.
         workers_have_pool = settings.hosts_listen and not (settings.kv_pool_off_reason or model.kv_pool_refusal)
         policy = update_policy(config.policy, settings)  # a reload may have happened during startup
-        gpus = GpuPool(
-            None if local_gpus is None else (*local_gpus, *links.roster.worker_gpus),
-            settings.ranks_per_gpu,
-            settings.gpu_probation,
-            self.persistence.barred,
-            model.tp_size,
-            model.valid_tp_sizes,
-        )
+        gpus = head_node.make_gpu_pool(links.head_node, links.roster, settings, model, self.persistence.barred)
         policy = replace(policy, kv_pool=bool(pool_bytes or workers_have_pool))
         return Controller(policy, time.monotonic(), gpus, time.time() - time.monotonic())
 
@@ -117,6 +111,7 @@ class Startup:
         if links.get_settings().hosts_listen is None:
             return Prepared(store, config)
         await self._lead(store, config)
+        await self._wait_for_network()
         # Clients in a new leader's backlog get a response even if it takes long to find ranks.
         timer = asyncio.get_running_loop().call_later(links.get_settings().hold_timeout, self.open_public_port)
         await self._wait_for_workers(config)
@@ -157,6 +152,15 @@ class Startup:
         if links.get_settings().leader_lease is not None:
             await self._stand_by()
         await links.head.lead(config.model_info, links.runtime.scratch, store)
+
+    async def _wait_for_network(self) -> None:
+        """The interface for collectives may come up late. Raise StartError."""
+        if (monitor := self.links.head_node.network) is not None and (error := monitor.refresh()):
+            self.links.systemd.report_progress(f"waiting for the network: {error}")
+            try:
+                await asyncio.wait_for(monitor.wait(), self.links.get_settings().start_timeout)
+            except TimeoutError:
+                raise StartError(monitor.error) from None
 
     async def _wait_for_workers(self, config: StartupConfig) -> None:
         """Wait until worker nodes offer an earlier head's ranks, or can run those that do not fit here."""

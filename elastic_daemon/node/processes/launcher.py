@@ -84,7 +84,8 @@ missing one, counts as unset: NCCL would otherwise use its own default."""
 LOOPBACK_ENV_VARS = ("VLLM_HOST_IP", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
 FORCED_ENV_VARS = (*LOOPBACK_ENV_VARS, "VLLM_ALLOW_INSECURE_SERIALIZATION", "TORCH_DISTRIBUTED_DEBUG")
-"""Children always use loopback, never unpickle data from a socket, and survive their peers."""
+"""Children never unpickle data from a socket, and survive their peers. They use loopback, except for the collectives
+between nodes, for which the node reads these variables (`node/interfaces.py`)."""
 
 NCCL_CONF_ENV_VARS = ("NCCL_CUMEM_ENABLE", "NCCL_MAX_P2P_NCHANNELS", "NCCL_IB_DISABLE", "NCCL_MNNVL_ENABLE")
 """Tunables that operators may also set in NCCL's config files. Our other defaults prevent hangs in a recovery, so they
@@ -140,8 +141,8 @@ K8S_SERVICE_LINK = re.compile(r"(?:tcp|udp|sctp)://")
 """Kubernetes sets `VLLM_PORT` to such a value for a service named `vllm`, and vLLM rejects it."""
 
 
-def child_environment(interface: str | None = None) -> dict[str, str]:
-    """Return the environment of the zygote and its forks. Ranks connect over `interface`, or else over loopback."""
+def child_environment() -> dict[str, str]:
+    """Return the environment of the zygote and its forks."""
     env = {
         name: value
         for name, value in os.environ.items()
@@ -158,9 +159,6 @@ def child_environment(interface: str | None = None) -> dict[str, str]:
     # Put our virtual environment first, as if it were activated: compiling kernels at startup needs `ninja`.
     path = os.pathsep.join((sysconfig.get_path("scripts"), env.get("PATH") or os.defpath))
     forced = {name: CHILD_ENV_DEFAULTS[name] for name in FORCED_ENV_VARS}
-    if interface is not None:
-        # Without "=", NCCL matches by prefix: eth1 would include eth10.
-        forced |= {"GLOO_SOCKET_IFNAME": interface, "NCCL_SOCKET_IFNAME": f"={interface}"}
     return {**CHILD_ENV_DEFAULTS, **read_nccl_conf(NCCL_CONF_ENV_VARS), **env, "PATH": path, **forced}
 
 
@@ -204,7 +202,6 @@ class ZygoteProcess:
     def __init__(
         self,
         listeners: Sequence[socket.socket] = (),
-        interface: str | None = None,
         scratch: Path | None = None,
         gpuless: bool = False,
     ) -> None:
@@ -212,7 +209,7 @@ class ZygoteProcess:
 
         `gpuless` is for a head whose ranks all run on the GPUs of other nodes.
         """
-        env = child_environment(interface) | ({} if scratch is None else fallback_home_env(scratch / FALLBACK_HOME))
+        env = child_environment() | ({} if scratch is None else fallback_home_env(scratch / FALLBACK_HOME))
         self.socket, child_socket = socket.socketpair()
         with child_socket:
             arguments = (str(child_socket.fileno()), str(os.getpid()), *(("--gpuless",) if gpuless else ()))

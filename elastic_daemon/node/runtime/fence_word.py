@@ -3,10 +3,13 @@
 Fence messages reach the ranks one by one, and the first recipient aborts its connections. An aborted NCCL kernel still
 forwards partial data, which a peer could mistake for the result of its collective. The word is written before any
 message is sent, so no rank accepts a step that finishes after the first abort.
+
+The same page holds the node's address for collectives, which a rank needs after each fence.
 """
 
 import mmap
 import os
+from ipaddress import IPv4Address
 from pathlib import Path
 
 
@@ -31,6 +34,15 @@ class FenceWord:
     @property
     def epoch(self) -> int:
         return self._words[0]
+
+    @property
+    def address(self) -> str:
+        """The IPv4 address on which this node's ranks connect to others, or "" if the daemon has only one node."""
+        return str(IPv4Address(word)) if (word := self._words[1]) else ""
+
+    @address.setter
+    def address(self, address: str) -> None:
+        self._words[1] = int(IPv4Address(address))
 
     def fence(self, epoch: int) -> None:
         """Invalidate all epochs before `epoch`. A late, older fence has no effect."""

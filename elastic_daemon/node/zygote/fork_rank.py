@@ -3,9 +3,12 @@
 import os
 import socket
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+from elastic_daemon.node.interfaces import NCCL_ENV
 from elastic_daemon.node.processes.installed_code import require_unchanged_versions
+from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.zygote.fork_server import ForkServer, close_all
 from elastic_daemon.node.zygote.model import ConfiguredModel
 from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
@@ -44,6 +47,7 @@ def _run_core(model: ConfiguredModel, request: ForkRank, worker_fds: tuple[int, 
     from elastic_daemon.rank.process import run_rank
 
     limit_handler_blocking()
+    select_network(request)
     run_rank(_make_rank_config(model, request, tp_worker_fds=worker_fds), request)
 
 
@@ -51,6 +55,7 @@ def _run_tp_worker(model: ConfiguredModel, request: ForkRank, shard: int, fd: in
     from elastic_daemon.rank.tensor_parallel.worker_process import run_tp_worker
 
     limit_handler_blocking()
+    select_network(request)
     run_tp_worker(_make_rank_config(model, request, shard=shard), request, fd)
 
 
@@ -83,6 +88,15 @@ def _make_rank_config(model: ConfiguredModel, request: ForkRank, **shard_fields:
 
         install_pool_connector(config, request.kv_pool_dir, request.kv_pool_bytes, model.identity)
     return config
+
+
+def select_network(request: ForkRank) -> None:
+    """Connect this process's collectives on the node's network. All else stays on loopback."""
+    from elastic_daemon.rank.distributed.socket_mesh import use_node_address
+
+    if request.nccl_ifname is not None:
+        use_node_address(FenceWord(Path(request.fence_word)))
+        os.environ[NCCL_ENV] = request.nccl_ifname or "^lo,docker"  # what NCCL skips by default
 
 
 def select_gpu(uuid: str | None, index: int, ranks_per_gpu: int = 1) -> int:

@@ -6,7 +6,6 @@ interrupt it at any time with `shutdown`.
 """
 
 import contextlib
-import os
 import secrets
 import select
 import selectors
@@ -23,19 +22,27 @@ from torch.distributed import DistStoreError, Store
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.node.handshakes import HandshakeListener
-from elastic_daemon.node.network import get_interface_address
+from elastic_daemon.node.runtime.fence_word import FenceWord
+from elastic_daemon.wire.sockets import bind_source
 
 CONNECT_TIMEOUT_S = 2.5  # Linux retransmits a SYN after 1 s, and since 6.5 also after 2 s
 RENDEZVOUS_TIMEOUT_S = 600.0  # members may load experts first; a fence reports a dead one much earlier
 EXCHANGE_TIMEOUT_S = 600.0  # a last resort: a fence frees survivors much earlier
 POLL_INTERVAL_S = 0.05  # between heartbeats and abort checks while waiting; data wakes the thread immediately
 KEEP_ALIVE_S = 60  # an idle group sends nothing, and a firewall between nodes may drop silent connections
-INTERFACE_ENV = "GLOO_SOCKET_IFNAME"  # names the network interface to listen on
 TOKEN_BYTES = 16
 RANK_STRUCT = struct.Struct("!I")
 HANDSHAKE_BYTES = TOKEN_BYTES + RANK_STRUCT.size
 
 PeerBuffers = Mapping[int, memoryview]  # by the peer's group rank
+
+_node: FenceWord | None = None
+
+
+def use_node_address(node: FenceWord) -> None:
+    """Connect this process's meshes on the address that `node` has at the time, instead of on loopback."""
+    global _node
+    _node = node
 
 
 class SocketMesh:
@@ -154,16 +161,17 @@ def connect_mesh(store: Store, group_rank: int, group_size: int, is_aborted: Cal
         if listener is not None:
             listener.poll(0)
 
+    address = (_node and _node.address) or "127.0.0.1"
     listener: HandshakeListener[int] | None = None
     sockets: dict[int, socket.socket] = {}
     with contextlib.ExitStack() as opened, contextlib.ExitStack() as listening:
         check_abort()
         if group_rank < group_size - 1:
-            address = get_interface_address(os.environ.get(INTERFACE_ENV, "lo"))
             token = secrets.token_bytes(TOKEN_BYTES)
             listener = listening.enter_context(HandshakeListener(address, partial(_read_handshake, token)))
             store.set(str(group_rank), f"{address} {listener.port} {token.hex()}")
-        for peer, sock in _connect_to_peers(_get_endpoints(store, group_rank, check_abort), group_rank, check_abort):
+        endpoints = _get_endpoints(store, group_rank, check_abort)
+        for peer, sock in _connect_to_peers(endpoints, address, group_rank, check_abort):
             sockets[peer] = opened.enter_context(sock)
         if listener is not None:
             while len(sockets) < group_size - 1:
@@ -192,7 +200,7 @@ def _get_endpoints(store: Store, num_peers: int, check_abort: Callable[[], None]
 
 
 def _connect_to_peers(
-    endpoints: list[bytes], group_rank: int, check_abort: Callable[[], None]
+    endpoints: list[bytes], source: str, group_rank: int, check_abort: Callable[[], None]
 ) -> Iterator[tuple[int, socket.socket]]:
     """Yield (rank, socket) for each endpoint. Connects concurrently, or round trips and SYN retries would add up."""
     with _closing_selector() as selector:
@@ -200,6 +208,7 @@ def _connect_to_peers(
             address, port, token_hex = endpoint.decode().split()
             selector.register(sock := socket.socket(), selectors.EVENT_WRITE, (peer, address, bytes.fromhex(token_hex)))
             sock.setblocking(False)
+            bind_source(sock, source)
             with contextlib.suppress(BlockingIOError):
                 sock.connect((address, int(port)))
         deadline = time.monotonic() + CONNECT_TIMEOUT_S

@@ -18,7 +18,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from elastic_daemon.cli.commands import agent
 from elastic_daemon.cluster.head_monitor import HeadMonitor
 from elastic_daemon.cluster.hub import Hub, read_head_file, write_head_file
 from elastic_daemon.cluster.rank_proxy import HANDSHAKE_TIMEOUT_MESSAGE, HeadAddress, RankProxy, connect_to_head
@@ -27,7 +26,6 @@ from elastic_daemon.controller.nodes.head_failover import HeadInfo
 from elastic_daemon.controller.nodes.timeouts import ESSENTIAL_NODE_TIMEOUT_S
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.node_connections import receive_node_connections
-from elastic_daemon.node.network import find_interface, get_source_address
 from elastic_daemon.node.runtime.directory import NODES_SOCKET, RuntimeDir
 from elastic_daemon.wire.agent_messages import GATEWAY_SERVER_NAME
 from elastic_daemon.wire.tls import KEYGEN_COMMAND, load_client_context, load_server_context
@@ -35,7 +33,6 @@ from tests.support import tools
 from tests.support.certificates import make_hosts_key
 from tests.support.documents import ROOT
 from tests.support.strangers import connect_as_another_user, is_closed
-from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 
 PAYLOAD_BYTES = 5 << 20
 SO_ATTACH_FILTER = 26
@@ -311,13 +308,6 @@ def test_documented_command_creates_a_key(tmp_path: Path) -> None:
     assert load_client_context(tmp_path / "hosts.pem").get_ca_certs()
 
 
-def test_interface_is_found_by_address() -> None:
-    assert find_interface("127.0.0.1") == "lo"
-    assert get_source_address("127.0.0.1", 1) == "127.0.0.1"
-    with pytest.raises(ConfigError, match=r"192\.0\.2\.1"):
-        find_interface("192.0.2.1")
-
-
 def test_minimum_tls_version(key: Path) -> None:
     assert load_server_context(key).minimum_version is ssl.TLSVersion.TLSv1_3
 
@@ -331,27 +321,6 @@ def test_group_may_read_a_key_that_root_owns(key: Path, tmp_path: Path) -> None:
     os.chown(shared, 10001, -1)
     with pytest.raises(ConfigError, match="chmod 600"):
         load_client_context(shared)
-
-
-def test_agent_retries_a_name_but_not_a_bad_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In Kubernetes, the head node's name only resolves once its pod exists."""
-    answers = iter([socket.gaierror(socket.EAI_AGAIN, "not yet"), socket.gaierror(socket.EAI_AGAIN, "not yet")])
-
-    def get_source_address(_address: str, _port: int) -> str:
-        if (error := next(answers, None)) is not None:
-            raise error
-        return "10.0.0.2"
-
-    monkeypatch.setattr(agent, "get_source_address", get_source_address)
-    monkeypatch.setattr(agent, "RESOLVE_RETRY_S", 0.0)
-    monkeypatch.setattr(agent.signal, "signal", lambda *_: None)
-    notifications: list[dict[str, object]] = []
-    notifier = SystemdNotifier(NotifyConfig("/nowhere"), lambda **fields: notifications.append(fields))
-    assert agent._wait_for_local_address(HeadAddress("elastic-0.elastic", 7700), notifier) == "10.0.0.2"
-    assert "elastic-0.elastic: not yet" in str(notifications[0]["STATUS"])
-    answers = iter([socket.gaierror(socket.EAI_NONAME, "no such address")])
-    with pytest.raises(ConfigError, match=r"10\.0\.0\.300:7700: no such address"):
-        agent._wait_for_local_address(HeadAddress("10.0.0.300", 7700), notifier)
 
 
 def test_keepalive_outlasts_the_wait_for_an_essential_node() -> None:

@@ -126,6 +126,8 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         p.CopiesListed(((0, 3),)),
         p.CopiesDropped(((0, 3),), 4096),
         p.LinksProbed(1, ("c",)),
+        p.NetworkChanged(((2, 7),)),
+        n.NodeAddress("10.0.0.3", 4000),
     ),
     a.ToAgent: (
         a.JoinConfig("12-345", z.Configure(("--model", "m"), 4, 6, 2, Device.CPU, 1)),
@@ -135,6 +137,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         n.WatchLifeline(2, 7, "/run/lifeline-7"),
         n.FenceEpoch(5),
         n.ProbePeers(1, {"c": ("10.0.0.3", 4000)}),
+        n.PeerAddresses(("10.0.0.3",)),
         n.ReleaseGpu("GPU-1"),
         a.JoinAccepted(),
         n.KeepAdapterFiles("1f", frozenset({"ab"})),

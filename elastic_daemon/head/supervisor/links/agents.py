@@ -180,13 +180,13 @@ class AgentLinks:
         if refusal is not None:
             return peer.send(m.JoinRejected(refusal.reason, refusal.final))
         self._agents[hello.host] = _Agent(peer)
-        self._links.add(hello.host, NodeLink(peer.send, (hello.store_host, hello.store_port), hello.probe_address))
+        self._links.add(hello.host, NodeLink(peer.send, (hello.store_host, hello.store_port)))
         if self._shutdown_deadline is not None:
             peer.send(m.ShutdownStarted(self._shutdown_deadline - now))
         state = m.STATE_DECODER.decode(hello.state.encode()) if hello.state else None
         ranks = {(rank.rank, rank.incarnation): rank.pids for rank in hello.ranks}
         self._admission.on_connect(
-            r.Application(hello.host, hello.gpus, hello.life, ranks, state, hello.is_cut_off), now
+            r.Application(hello.host, hello.gpus, hello.life, ranks, state, hello.is_cut_off, hello.rank_limit), now
         )
         self._flush()
 

@@ -106,12 +106,14 @@ def build_links(
         get_settings, runtime, events, roster, nodes, frontend, ranks, tasks, lambda: node, lambda: head.term
     )
     progress, on_file = systemd.report_progress, adapters.copies.on_reply
-    reports = NodeReports(roster, loop.dispatch, ranks, frontend, verdicts, progress, events, on_file)
+    reports = NodeReports(
+        roster, loop.dispatch, ranks, frontend, verdicts, progress, events, on_file, nodes.set_address
+    )
 
     owner = HeadNodeOwner(loop, reports, master, settings.runtime_dir)
     saved_node = None if predecessor is None else predecessor.node
     node = Node(make_node_config(settings), owner, events, runtime, resources.fence, resources.zygote, saved_node)
-    nodes.add(HEAD_NODE, NodeLink(node.handle, probe_address=node.probe_address))
+    nodes.add(HEAD_NODE, NodeLink(node.handle))
     agents = AgentLinks(roster, nodes, reports, events, settings.runtime_dir, loop.finish)
     head = Head(
         settings, loop, roster, agents, frontend, events, resources.listeners, partial(record_restart, events, metrics)

@@ -25,6 +25,7 @@ class NodeReports:
     report_progress: Callable[[str], None]
     events: EventLog
     on_adapter_file: Callable[[m.AdapterFileReply], None]
+    on_address: Callable[[str, m.NodeAddress], None]
 
     def handle(self, node: str, report: m.NodeReport) -> None:
         """Raise ReportRejected for a verdict that does not apply."""
@@ -54,8 +55,10 @@ class NodeReports:
                 self._on_checkpoint_status(node, error)
             case p.Standstill():
                 self.dispatch(report)
-            case p.CopiesListed() | p.CopiesDropped() | p.LinksProbed():
+            case p.CopiesListed() | p.CopiesDropped() | p.LinksProbed() | p.NetworkChanged():
                 self.dispatch(replace(report, node=node))
+            case m.NodeAddress():
+                self.on_address(node, report)
             case m.AdapterFileReply():
                 self.on_adapter_file(report)
             case DownloadProgress():

@@ -30,6 +30,11 @@ class NodeLinks:
     def add(self, node: str, link: NodeLink) -> None:
         self._links[node] = link
 
+    def set_address(self, node: str, report: m.NodeAddress) -> None:
+        self._links[node] = replace(self._links[node], probe_address=(report.address, report.probe_port))
+        addresses = {link.probe_address[0] for link in self._links.values() if link.probe_address}
+        self.broadcast(m.PeerAddresses(tuple(sorted(addresses))))
+
     def remove(self, node: str) -> None:
         del self._links[node]
 

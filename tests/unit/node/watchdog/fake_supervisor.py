@@ -46,7 +46,7 @@ class FakeSupervisor:
         roster, dispatch, unused = Roster(), self.dispatched.append, SimpleNamespace()
         roster.add_rank(HEAD_NODE, (0, 1), (4711,))
         roster.add_rank(HEAD_NODE, (1, 5), (4712,))
-        reports = NodeReports(roster, dispatch, unused, unused, self.verdicts, unused, self.events, unused)
+        reports = NodeReports(roster, dispatch, unused, unused, self.verdicts, unused, self.events, unused, unused)
         owner = HeadNodeOwner(self, reports, unused, directory)
         gpus = GpuRecords(allowed or GpuAllowList(None))
         handler = WatchdogHandler(gpus, self.events, owner.get_watched_ranks, owner.report)

@@ -131,11 +131,6 @@ def test_loopback_is_forced(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert child_environment()[name] in ("lo", "127.0.0.1")
 
 
-def test_nccl_interface_is_matched_exactly():
-    environment = child_environment("eth1")
-    assert (environment["GLOO_SOCKET_IFNAME"], environment["NCCL_SOCKET_IFNAME"]) == ("eth1", "=eth1")
-
-
 def test_insecure_serialization_is_forced_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VLLM_ALLOW_INSECURE_SERIALIZATION", "1")
     assert child_environment()["VLLM_ALLOW_INSECURE_SERIALIZATION"] == "0"
