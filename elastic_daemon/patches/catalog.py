@@ -117,9 +117,10 @@ _PATCHES = (
           test="contract/rank/experts/kernels/test_kernel_view.py",
           remove_when="vLLM selects kernels for the largest elastic group and allows EPLB for all of them"),
     Patch("moe.kernel_view", f"{_MOE}.modular_kernel:FusedMoEKernelModularImpl._fused_experts",
-          "Many kernels fix their range of expert ids at construction. The ids are translated after a regroup.",
+          "Many kernels fix their range of expert ids at construction, so the ids are translated after a regroup. "
+          "Their workspace grows with the tokens of all ranks, so large steps are split into chunks.",
           test="contract/rank/experts/kernels/test_kernel_view.py",
-          remove_when="all MoE kernels follow a change of the group"),
+          remove_when="all MoE kernels follow a change of the group, and bound their workspace"),
     Patch("moe.single_token", "vllm.model_executor.models.deepseek_v2:DeepseekV2DecoderLayer.forward",
           "Under sequence parallelism the layer tells a shard from a full batch by its row count. With one token these "
           "are equal, so other TP ranks attend to padding. A forward hook gathers the token.",

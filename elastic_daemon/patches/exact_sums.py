@@ -36,6 +36,10 @@ class PartialSums:
         if self.tp_group is not None:
             exact = _reduce_over_shards(exact, self.tp_group)
             rounded.copy_(exact)
+        self.keep(rounded, exact)
+
+    def keep(self, rounded: torch.Tensor, exact: torch.Tensor) -> None:
+        """Like `put`, for sums that have been through it in chunks."""
         self._pending = rounded, exact
 
     def take(self, rounded: torch.Tensor) -> torch.Tensor:

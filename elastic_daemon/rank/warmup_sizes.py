@@ -6,6 +6,8 @@ counts, and clients are waiting for its first step. Other kernels depend on the 
 a survivor has more than before.
 """
 
+from elastic_daemon.checkpoint.size.moe_workspace import get_max_kernel_rows
+
 MAX_WARMUP_RANK_LOSSES = 2
 
 KERNEL_TOKEN_BUCKETS = (1, 2, 4, 8, 16, 24, 32, 48, 64, 96, 128, 256, 512, 1024, 1536, 2048, 3072, 4096)
@@ -37,7 +39,9 @@ def get_group_token_counts(group_size: int, max_tokens: int, num_experts: int, t
             counts.update({_get_alignment_class(tokens, num_experts, top_k): tokens for tokens in candidates}.values())
         counts.add(bucket + 1)
         previous = bucket
-    return tuple(sorted(tokens for tokens in counts if group_size <= tokens <= group_size * max_tokens))
+    # A kernel gets fewer rows than there are ranks only in the last chunk of a large step.
+    totals = (tokens if tokens >= group_size else get_max_kernel_rows(max_tokens) + tokens for tokens in counts)
+    return tuple(sorted(tokens for tokens in totals if tokens <= group_size * max_tokens))
 
 
 def get_local_token_counts(max_tokens: int) -> tuple[int, ...]:

@@ -11,6 +11,6 @@ That backend must also change the code that enforces this one, or assumes that e
   replaces kernels that run their own all-to-all, or need tokens batched per expert.
 - `rank/worker/base.py` adds dispatch to a layer that vLLM built for a single rank.
 - `rank/experts/exchange.py` and `kernel_view.py` describe the token format, and translate the dispatched expert ids.
-- `rank/worker/workspace.py` and `checkpoint/size/moe_workspace.py` size the workspace for the tokens of all ranks.
+- `rank/worker/workspace.py` and `checkpoint/size/moe_workspace.py` size memory for the tokens of all ranks.
 - `rank/heartbeat/device_times.py` and the watchdog's `hang_detector.py` compare dispatch and combine between ranks.
 """

@@ -11,7 +11,7 @@ smaller one.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -25,9 +25,11 @@ from vllm.model_executor.layers.fused_moe.experts.trtllm_fp8_moe import TrtLlmFp
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon import patches
+from elastic_daemon.checkpoint.size.moe_workspace import get_max_kernel_rows
 from elastic_daemon.controller.placement import minimum_ranks
 from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.distributed.epoch_groups import NO_EXPERT
+from elastic_daemon.rank.experts.kernel_chunks import ChunkedKernel
 
 # The limit of vLLM's `moe_align_block_size` on GPUs. Above it, the Marlin and Humming kernels fail and vLLM does not
 # select Triton's, so a rank that joins a larger group would get another kernel than its peers.
@@ -112,18 +114,12 @@ def _assumes_single_rank(layer: RoutedExperts) -> bool:
     return isinstance(experts, FlashInferExperts) and experts.ep_size == 1 and _may_grow()
 
 
-def wrap_kernels_early(layers: Iterable[RoutedExperts]) -> None:
-    """Before the first step, wrap kernels that may reject their initial group, or would be tuned for the wrong one."""
-    for layer in layers:
-        if _needs_id_padding(layer) or _assumes_single_rank(layer):
-            KernelIdMapper.for_layer(layer)
-
-
 class KernelIdMapper:
     """Replaces a layer's `_fused_experts`, and translates the ids that dispatch passes to the kernel."""
 
     def __init__(self, layer: RoutedExperts) -> None:
-        self._compute = layer.quant_method.moe_kernel.impl._fused_experts
+        max_rows = get_max_kernel_rows(get_current_vllm_config().scheduler_config.max_num_batched_tokens)
+        self.kernel = ChunkedKernel(layer.quant_method.moe_kernel.impl._fused_experts, max_rows)
         self._initial_range = ExpertIdRange.from_layer(layer)
         self._device = next(layer.parameters()).device
         self._translation: _IdTranslation | None = None
@@ -167,13 +163,13 @@ class KernelIdMapper:
 
     def observe_calls(self, on_call: Callable[[], None]) -> AbstractContextManager[None]:
         """Call `on_call` whenever the kernel runs within the returned context."""
-        compute = self._compute
+        compute = self.kernel.compute
 
         def observed(**kwargs: Any) -> Any:
             on_call()
             return compute(**kwargs)
 
-        return override_attrs(self, _compute=observed)
+        return override_attrs(self.kernel, compute=observed)
 
     def __call__(self, *, topk_ids: torch.Tensor, **kwargs: Any) -> Any:
         if (translation := self._translation) is not None:
@@ -181,4 +177,4 @@ class KernelIdMapper:
             kwargs.update(global_num_experts=len(translation.slots), expert_map=translation.slots)
         if self._pads_ids:  # no token has the added ids, and this kernel reads no expert map
             kwargs["global_num_experts"] += -kwargs["global_num_experts"] % TRTLLM_FP8_MULTIPLE
-        return self._compute(topk_ids=topk_ids, **kwargs)
+        return self.kernel(topk_ids=topk_ids, **kwargs)

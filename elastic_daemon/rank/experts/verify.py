@@ -22,7 +22,9 @@ from vllm.forward_context import set_forward_context
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon.controller.placement import IntArray
+from elastic_daemon.checkpoint.size.moe_workspace import SCALE_TILE_ROWS
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.experts.kernel_view import ExpertIdRange, KernelIdMapper
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 from elastic_daemon.vllm_compat.transient_errors import is_transient
@@ -31,6 +33,7 @@ log = structlog.get_logger(__name__)
 
 VERIFY_NUM_TOKENS = 4
 RELATIVE_TOLERANCE = 1e-3  # of the largest output: summation order may vary by slot, and a wrong expert is off by ~1
+CHUNK_TOLERANCE = 0.05  # a row's position may change its rounding, which quantization amplifies
 
 
 @dataclass(frozen=True)
@@ -100,6 +103,8 @@ def verify_experts(config: VllmConfig, local: LocalExperts) -> None:
             _verify_layer(local, index, local.layers[index])
             if config.parallel_config.elastic_ep_max_dp_size > 1:
                 _verify_id_translation(local, local.layers[index])
+                if config.scheduler_config.max_num_batched_tokens >= SCALE_TILE_ROWS:  # the workspace holds a chunk
+                    _verify_chunks(local, local.layers[index])
     log.info("experts_verified", layers=layers, seconds=round(time.monotonic() - started, 3))
 
 
@@ -144,20 +149,41 @@ def _verify_id_translation(local: LocalExperts, layer: RoutedExperts) -> None:
         )
 
 
-def _run_expert(local: LocalExperts, layer: RoutedExperts, slot: int) -> torch.Tensor:
-    """Return the output of the expert in `slot` for a fixed random input."""
-    device = next(layer.parameters()).device
+def _verify_chunks(local: LocalExperts, layer: RoutedExperts) -> None:
+    """Run the same tokens in two chunks, in opposite orders. Their magnitudes differ, so a wrong scale shows."""
+    hidden = _make_tokens(layer, SCALE_TILE_ROWS) * torch.linspace(0.1, 1, SCALE_TILE_ROWS)[:, None]
+    with override_attrs(KernelIdMapper.for_layer(layer).kernel, max_rows=SCALE_TILE_ROWS):
+        first, second = _run_expert(local, layer, 0, torch.cat([hidden, hidden.flip(0)])).chunk(2)
+    if not _is_close(second.flip(0), first, CHUNK_TOLERANCE):
+        kernel = type(layer.quant_method.moe_kernel.fused_experts).__name__
+        raise ConfigError(
+            f"{layer.layer_name}: the kernel {kernel} would compute wrong values when a large step is split into "
+            "chunks; choose another with --moe-backend"
+        )
+
+
+def _make_tokens(layer: RoutedExperts, count: int) -> torch.Tensor:
     generator = torch.Generator().manual_seed(0)  # leaves the global generator's state alone
     width = layer.moe_config.hidden_dim  # exceeds the layer's own if weights are padded after loading
-    hidden = torch.randn(VERIFY_NUM_TOKENS, width, generator=generator).to(device, layer.moe_config.in_dtype)
+    return torch.randn(count, width, generator=generator)
+
+
+def _run_expert(
+    local: LocalExperts, layer: RoutedExperts, slot: int, hidden: torch.Tensor | None = None
+) -> torch.Tensor:
+    """Return the output of the expert in `slot`, by default for a fixed random input."""
+    device = next(layer.parameters()).device
+    hidden = (_make_tokens(layer, VERIFY_NUM_TOKENS) if hidden is None else hidden).to(
+        device, layer.moe_config.in_dtype
+    )
     # Some kernels drop an expert that a token selects twice, so fill top-k with other experts of weight zero.
     chosen = list(dict.fromkeys([local.first_physical_id + slot, *range(layer.top_k)]))[: layer.top_k]
-    ids = torch.tensor([chosen] * VERIFY_NUM_TOKENS, device=device, dtype=torch.int32)
+    ids = torch.tensor([chosen] * len(hidden), device=device, dtype=torch.int32)
     weights = (ids == chosen[0]).float()
     result = layer.forward_modular(hidden, weights, ids)
     assert isinstance(result, torch.Tensor)
     return result.float().clone()
 
 
-def _is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
-    return bool((actual - expected).abs().max() <= RELATIVE_TOLERANCE * expected.abs().max())
+def _is_close(actual: torch.Tensor, expected: torch.Tensor, tolerance: float = RELATIVE_TOLERANCE) -> bool:
+    return bool((actual - expected).abs().max() <= tolerance * expected.abs().max())

@@ -38,12 +38,7 @@ from elastic_daemon.rank.errors import is_device_fault, summarize_error
 from elastic_daemon.rank.experts.direct_load import DirectLoader
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.initial_load import load_draft_model, load_target_model
-from elastic_daemon.rank.experts.kernel_view import (
-    ExpertIdRange,
-    KernelIdMapper,
-    get_kernel_group_size,
-    wrap_kernels_early,
-)
+from elastic_daemon.rank.experts.kernel_view import ExpertIdRange, KernelIdMapper, get_kernel_group_size
 from elastic_daemon.rank.experts.moe_layers import get_routed_experts, set_physical_expert_counts
 from elastic_daemon.rank.experts.respread import ExpertMover
 from elastic_daemon.rank.experts.restore import LoadResult, load_slots
@@ -227,9 +222,10 @@ class ElasticWorker:
         size = get_kernel_group_size(len(plan.members), plan.slots, num_experts)
         if size == len(plan.members):
             load()
-            if parallel.enable_eplb:
+            if parallel.enable_eplb:  # before the first step, which tunes the kernels and sizes their workspace
                 with set_current_vllm_config(self.vllm_config):
-                    wrap_kernels_early(get_routed_experts(self.model_runner._moe_model))
+                    for layer in get_routed_experts(self.model_runner._moe_model):
+                        KernelIdMapper.for_layer(layer)
             return
         set_data_parallel(parallel, size, plan.position % size)
         parallel.eplb_config.num_redundant_experts = size * plan.slots - num_experts

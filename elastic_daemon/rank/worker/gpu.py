@@ -16,6 +16,7 @@ from vllm.utils.flashinfer import flashinfer_get_hybrid_num_tokens_buckets, has_
 from vllm.v1.worker.gpu_worker import Worker
 from vllm.v1.worker.workspace import current_workspace_manager
 
+from elastic_daemon.checkpoint.size.moe_workspace import count_kernel_rows
 from elastic_daemon.patches import batch_invariance, exact_sums, gil
 from elastic_daemon.rank.distributed.epoch_groups import EpochConnections
 from elastic_daemon.rank.distributed.nccl import REQUIRED_NCCL_ENV, NcclConnections, warm_up_nccl
@@ -90,7 +91,8 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         with ElasticWorker.warmup_mode(self):
             peak = self._measure_step_peak() if self.parallel_config.elastic_ep_max_dp_size > group_size else None
             times = super().compile_or_warm_up_model()
-        self._workspace = ElasticWorkspace(current_workspace_manager(), group_size, peak)
+        tokens = self.scheduler_config.max_num_batched_tokens
+        self._workspace = ElasticWorkspace(current_workspace_manager(), group_size, tokens, peak)
         return times
 
     def _measure_step_peak(self) -> StepMemoryPeak:
@@ -109,7 +111,7 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         group_size = len(get_rank_plan(self.vllm_config).members)
         with ElasticWorker.warmup_mode(self):
             flashinfer_autotune(self.model_runner)
-            max_tokens = group_size * self.scheduler_config.max_num_batched_tokens
+            max_tokens = count_kernel_rows(group_size, self.scheduler_config.max_num_batched_tokens)
             for tokens in flashinfer_get_hybrid_num_tokens_buckets(max_tokens):
                 self.model_runner._dummy_run(max(1, tokens // group_size), skip_eplb=True)
 

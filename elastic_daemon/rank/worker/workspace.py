@@ -1,7 +1,8 @@
 """Growth of the MoE kernels' workspace when a group becomes larger than the one that a rank warmed up for.
 
-A kernel gets the tokens of all ranks. vLLM sizes the workspace by the largest warm-up step and locks it after capturing
-CUDA graphs, so the first larger step would crash all existing ranks.
+A kernel gets the tokens of all ranks, up to a limit that a few ranks with small steps do not reach. vLLM sizes the
+workspace by the largest warm-up step and locks it after capturing CUDA graphs, so the first larger call would crash all
+existing ranks.
 
 Other memory is allocated in each step: for the gathered tokens, and everything that FlashInfer's TRTLLM kernels use.
 That cannot be reserved, so a group is refused if it would not fit.
@@ -23,6 +24,7 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.v1.worker.workspace import WorkspaceManager
 
 from elastic_daemon import patches
+from elastic_daemon.checkpoint.size.moe_workspace import count_kernel_rows
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.errors import is_device_fault, summarize_error
 
@@ -85,8 +87,11 @@ def _out_of_memory_error(group_size: int) -> PeerLost:
 class ElasticWorkspace:
     """The workspace of a process that has warmed up for `group_size` ranks. `peak` is from its largest step."""
 
-    def __init__(self, manager: WorkspaceManager, group_size: int, peak: StepMemoryPeak | None = None) -> None:
+    def __init__(
+        self, manager: WorkspaceManager, group_size: int, batched_tokens: int, peak: StepMemoryPeak | None = None
+    ) -> None:
         self._manager = manager
+        self._batched_tokens = batched_tokens
         self._peak = peak
         self._initial_bytes = sum(len(buffer) for buffer in manager._current_workspaces if buffer is not None)
         self._initial_group_size = self._reserved_group_size = group_size
@@ -104,19 +109,24 @@ class ElasticWorkspace:
         """Grow the workspace between epochs. Raise PeerLost if memory is short, so that the previous group resumes."""
         if group_size <= self._reserved_group_size:
             return
-        factor = group_size / self._initial_group_size
-        if self._lacks_memory(factor):
+        factor = self._get_growth_factor(group_size)
+        grows = factor > self._get_growth_factor(self._reserved_group_size)
+        if self._lacks_memory(group_size, self._estimate_growth_bytes(factor) if grows else 0):
             raise _out_of_memory_error(group_size)
-        if self._initial_buffers:
+        if grows and self._initial_buffers:
             self._grow(group_size, factor)
         self._reserved_group_size = group_size
 
-    def _lacks_memory(self, factor: float) -> bool:
+    def _get_growth_factor(self, group_size: int) -> float:
+        tokens = self._batched_tokens
+        return count_kernel_rows(group_size, tokens) / count_kernel_rows(self._initial_group_size, tokens)
+
+    def _lacks_memory(self, group_size: int, growth_bytes: float) -> bool:
         """Estimate whether memory is short. All ranks do this at once, so a failed estimate must not be fatal."""
         if self._peak is None:
             return False
         try:
-            return self._peak.estimate_free_bytes(factor) < self._estimate_growth_bytes(factor)
+            return self._peak.estimate_free_bytes(group_size / self._initial_group_size) < growth_bytes
         except Exception as error:
             if is_device_fault(error):
                 raise

@@ -38,13 +38,12 @@ def test_other_backends_and_a_single_rank_keep_the_default_budget():
 
 @pytest.mark.parametrize(("hidden", "intermediate", "top_k"), [(7168, 2048, 8), (2880, 2880, 4), (4096, 14336, 2)])
 def test_workspace_estimate_matches_the_kernel(hidden, intermediate, top_k):
-    ranks, tokens = 16, 100
+    ranks, tokens = 16, 4096
     kernel = SimpleNamespace(adjust_N_for_activation=lambda width, _: width // 2)
-    shapes = TritonExperts.workspace_shapes(
-        kernel, ranks * tokens, 2 * intermediate, hidden, top_k, 256, 16, None, None
-    )
+    *shapes, _ = TritonExperts.workspace_shapes(kernel, 8192, 2 * intermediate, hidden, top_k, 256, 16, None, None)
+    gathered = ranks * tokens * hidden * (1 + 2)  # FP8 tokens and their outputs
     config = {"hidden_size": hidden, "moe_intermediate_size": intermediate, "num_experts_per_tok": top_k}
-    assert MoeWorkspace.from_config(config, ranks).bytes_for(tokens) == 2 * sum(map(prod, shapes))
+    assert MoeWorkspace.from_config(config, ranks).bytes_for(tokens) == gathered + 2 * sum(map(prod, shapes))
 
 
 @pytest.mark.parametrize("model", MODELS)

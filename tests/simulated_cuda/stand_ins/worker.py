@@ -13,6 +13,7 @@ from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
 from elastic_daemon.patches import cpu
 from elastic_daemon.rank.distributed import nccl_bindings
 from elastic_daemon.rank.distributed.epoch_groups import NO_EXPERT, EpochCommunicator
+from elastic_daemon.rank.experts import kernel_view
 from elastic_daemon.rank.heartbeat import stream_counters
 from elastic_daemon.rank.integrity import references
 from elastic_daemon.rank.tensor_parallel.driver import TPDriverWorker
@@ -55,6 +56,7 @@ def _break_checksums(plan) -> None:
 
 
 runtime.install()
+kernel_view.get_max_kernel_rows = lambda _: 32  # so that steps with prompts are split, and others are not
 EpochCommunicator.dispatch = _checking_expert_ids(EpochCommunicator.dispatch)
 torch.distributed.ProcessGroupNCCL = nccl.ProcessGroupNCCL
 _load_instead(nccl_bindings, nccl.LIBRARY)

@@ -324,8 +324,8 @@ def plan_of(capsys, *args):
 
 def test_plan_recommends_smaller_batches_for_many_ranks(tmp_path, capsys):
     plan = plan_of(capsys, str(MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path)), *SIXTEEN_GPUS)
-    assert plan["recommended_max_num_batched_tokens"] == 1024
-    assert "--max-num-batched-tokens 1024" in plan["serve_command"]
+    assert plan["recommended_max_num_batched_tokens"] == 2048
+    assert "--max-num-batched-tokens 2048" in plan["serve_command"]
 
 
 @pytest.mark.parametrize("node_flag", ["--local-ranks", "--ranks-per-host"])
@@ -341,10 +341,12 @@ def test_deepseek_on_two_nodes_survives_one_and_counts_the_workspace(tmp_path, c
     flags = model, "-dp", "16", "--ranks-per-host", "8", "--gpu-memory", "141", "--max-model-len", "32K"
     plan = plan_of(capsys, *flags)
     assert (plan["recommended_survive_hosts"], plan["after_loss"]["ranks"]) == (1, 8)
-    # 35.8 GiB are left beside the weights. The workspace takes 7.4 of them, and 3 are reserved.
-    assert plan["kv_cache_tokens"] == pytest.approx(16 * 25.4 * GIB / (61 * 576 * 2), rel=0.01)
-    assert (plan["concurrent_requests"], plan["after_loss"]["concurrent_requests"]) == (176, 88)
-    assert plan_of(capsys, *flags, "--max-num-batched-tokens", "8192")["kv_cache_tokens"] < plan["kv_cache_tokens"] / 4
+    # 35.8 GiB are left beside the weights. The workspace takes 4.4 of them, and 3 are reserved.
+    assert plan["kv_cache_tokens"] == pytest.approx(16 * 28.5 * GIB / (61 * 576 * 2), rel=0.01)
+    assert (plan["concurrent_requests"], plan["after_loss"]["concurrent_requests"]) == (208, 104)
+    assert (
+        plan_of(capsys, *flags, "--max-num-batched-tokens", "32768")["kv_cache_tokens"] < plan["kv_cache_tokens"] * 0.6
+    )
     assert plan_of(capsys, *flags, "--kv-cache-dtype", "fp8")["kv_cache_tokens"] > 1.7 * plan["kv_cache_tokens"]
     assert plan["host_memory"]["recommended_bytes"] > 671e9 > plan["host_memory"]["required_bytes"]
 

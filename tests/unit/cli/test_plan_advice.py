@@ -140,10 +140,10 @@ def test_model_without_room_for_a_loss_is_told_how_many_gpus_have_it(model):
 
 
 def test_steps_are_not_cut_to_enlarge_the_kv_cache(model):
-    """The daemon would warn about steps of 2048, so they are only offered."""
-    plan = plan_json(model("deepseek-ai/DeepSeek-V3.2"), "-dp 32 --ranks-per-host 8 --gpu-memory 80")
+    """The workspace of the default step takes too much of the KV cache, so that step is only offered."""
+    plan = plan_json(model("deepseek-ai/DeepSeek-V3.2"), "-dp 32 --ranks-per-host 8 --gpu-memory 76")
     sizes = [(one["max_num_batched_tokens"], one["max_model_len"]) for one in (plan, plan["larger_steps"])]
-    assert sizes == [(1024, 163840), (2048, 131072)]
+    assert sizes == [(4096, 163840), (8192, 163840)]
 
 
 @pytest.mark.parametrize(
@@ -181,9 +181,9 @@ def test_second_loss_must_pay_for_its_memory(model):
 
 
 def test_smaller_steps_come_before_a_shorter_context(model):
-    directory, flags = model("MiniMaxAI/MiniMax-M2"), "-dp 4 --gpu-memory 141"
+    directory, flags = model("MiniMaxAI/MiniMax-M2"), "-dp 4 --gpu-memory 139"
     plan = plan_json(directory, flags)
-    assert (plan["max_model_len"], plan["recommended_max_num_batched_tokens"]) == (196608, 4096)
+    assert (plan["max_model_len"], plan["recommended_max_num_batched_tokens"]) == (196608, 2048)
     assert plan_json(directory, f"{flags} --max-num-batched-tokens 8192")["max_model_len"] == 131072
 
 
@@ -206,8 +206,15 @@ def test_unknown_kv_cache_gets_a_modest_context(tmp_path):
 
 def test_step_holds_a_whole_image_if_the_model_needs_that(tmp_path):
     config = MODELS[KIMI].config | {"use_bidirectional_attention": "vision"}
-    plan = plan_json(PublishedModel(1026, config).write(tmp_path), "-dp 72 --gpu-memory 141")
+    plan = plan_json(PublishedModel(1026, config).write(tmp_path), "-dp 72 --gpu-memory 48")
     assert value_of("--max-num-batched-tokens", plan) == 4096
+
+
+@pytest.mark.parametrize(("flags", "gib"), [("-dp 8 --survive-losses 1", 16), ("-dp 32 --ranks-per-host 8", 75)])
+def test_deepseek_on_h200s_keeps_its_kv_cache_with_the_default_step(model, flags, gib):
+    plan = plan_json(model("deepseek-ai/DeepSeek-V3"), f"{flags} --gpu-memory 140.4")
+    assert (plan["max_num_batched_tokens"], plan["max_model_len"]) == (8192, 163840)
+    assert plan["fault_tolerant"] and plan["kv_cache_bytes"] >= gib << 30
 
 
 AUTO_MAP = {"auto_map": {"AutoConfig": "configuration.Config"}}

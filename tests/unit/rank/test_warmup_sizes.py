@@ -83,3 +83,7 @@ def test_three_ranks_need_counts_that_four_do_not() -> None:
     """
     three, four = (set(get_group_token_counts(group_size, 64, group_size * 8, top_k=2)) for group_size in (3, 4))
     assert {12, 20, 28, 44, 60} <= three - four
+
+
+def test_group_counts_cover_a_last_chunk_with_fewer_rows_than_ranks():
+    assert {8192 + 1, 8192 + 2, 8192 + 4} <= set(get_group_token_counts(8, 8192, 8 * 19, top_k=8))

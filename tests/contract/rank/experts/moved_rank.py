@@ -18,6 +18,7 @@ from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedE
 from vllm.platforms import current_platform
 from vllm.v1.engine.core import EngineCore
 
+from elastic_daemon.checkpoint.size import moe_workspace
 from elastic_daemon.controller.placement import initial
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches import cpu
@@ -82,6 +83,27 @@ def require_multiple_of(multiple):
         assert kwargs["global_num_experts"] % multiple == 0
 
     before_kernel(check)
+
+
+def limit_rows(limit):
+    """Split steps into smaller chunks, and let no call exceed them from the first step on."""
+    moe_workspace.KERNEL_ROWS = limit
+
+    def check(_, kwargs):
+        assert len(kwargs["hidden_states"]) <= limit
+
+    before_kernel(check)
+
+
+def confuse_chunks():
+    """Give every chunk the first one's tokens, like a kernel with a scale layout of its own."""
+    first = {}
+
+    def confuse(_, kwargs):
+        if len(tokens := kwargs["hidden_states"]) == moe_workspace.SCALE_TILE_ROWS:
+            kwargs["hidden_states"] = first.setdefault("tokens", tokens.clone())
+
+    before_kernel(confuse)
 
 
 def trust_ids():
@@ -149,6 +171,10 @@ def main(scratch, initial_size, kernel, *flags):
         limit_ids(deployment.slots + 4)
     if kernel == "rounding":
         require_multiple_of(initial_size * deployment.slots + 1)
+    if kernel == "chunked":
+        limit_rows(MAX_TOKENS)
+    if kernel == "confused":
+        confuse_chunks()
     if kernel == "swapping":
         swap_halves()
     if kernel == "trusting":
@@ -158,6 +184,9 @@ def main(scratch, initial_size, kernel, *flags):
     worker = get_driver_worker(
         EngineCore(build_rank_config(deployment.config, plan), LocalExecutor, False).model_executor
     )
+    if kernel == "chunked":
+        with worker.warmup_mode():
+            worker.model_runner._dummy_run(MAX_TOKENS, skip_eplb=True)
     if kernel in ("rounding", "trusting"):  # on a GPU, vLLM has already run a step to size the KV cache
         worker.verify_step()
     layers = [layer.routed_experts for layer in worker.model_runner._moe_model.moe_layers]

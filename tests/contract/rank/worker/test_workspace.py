@@ -16,6 +16,7 @@ from tests.contract.rank.gpu_workers import copy_of_gpu_worker
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 BYTES_PER_RANK = 4 << 20
+TOKENS = 256
 
 
 def step(manager, group_size):
@@ -34,7 +35,7 @@ def manager(monkeypatch):
 
 
 def test_workspace_grows_and_keeps_the_buffers_of_graphs(manager):
-    first, workspace = weakref.ref(manager._current_workspaces[0]), ElasticWorkspace(manager, 2)
+    first, workspace = weakref.ref(manager._current_workspaces[0]), ElasticWorkspace(manager, 2, TOKENS)
     with pytest.raises(AssertionError, match="locked"):
         step(manager, 3)
     for group_size in (3, 5):
@@ -48,7 +49,7 @@ def test_previous_group_can_continue_after_out_of_memory(manager, monkeypatch):
     def full(*_):
         raise torch.OutOfMemoryError
 
-    workspace = ElasticWorkspace(manager, 2)
+    workspace = ElasticWorkspace(manager, 2, TOKENS)
     monkeypatch.setattr(torch.Tensor, "new_empty", full)
     with pytest.raises(PeerLost, match=r"\b3 ranks"):
         workspace.reserve(3)
@@ -88,8 +89,9 @@ class FakeGpu:
         self.layer.forward_modular()
         self.take(-1)
 
-    def workspace(self, manager):
-        return ElasticWorkspace(manager, 2, StepMemoryPeak.measure(self.step, [self.layer], torch.device("cuda")))
+    def workspace(self, manager, tokens=TOKENS):
+        peak = StepMemoryPeak.measure(self.step, [self.layer], torch.device("cuda"))
+        return ElasticWorkspace(manager, 2, tokens, peak)
 
 
 @pytest.mark.parametrize(("graphs", "scratch"), [(True, 4), (False, 2)])
@@ -107,6 +109,16 @@ def test_group_is_refused_if_its_largest_step_would_not_fit(manager, monkeypatch
     assert len(step(manager, 4)) == 4
     gpu.free, gpu.cached = 1 + 5 * 3, 1  # the workspace for five replaces the one for four
     workspace.reserve(5)
+
+
+def test_workspace_that_holds_a_full_chunk_does_not_grow(manager, monkeypatch):
+    gpu, first = FakeGpu(monkeypatch), manager._current_workspaces[0]
+    workspace = gpu.workspace(manager, tokens=8192)
+    gpu.free = 1 + 4 * 3  # only for the gathered tokens
+    workspace.reserve(4)
+    assert manager._current_workspaces[0] is first
+    with pytest.raises(PeerLost, match=r"\b5 ranks"):
+        workspace.reserve(5)
 
 
 def test_estimate_supports_the_cuda_malloc_async_allocator(manager, monkeypatch):
@@ -168,6 +180,7 @@ def test_step_is_measured_before_graph_capture_if_the_group_may_grow(manager, mo
     worker._autotune_flashinfer = worker.verify_adapters = worker.vllm_config = worker.scheduler_config = (
         worker.device
     ) = MagicMock()
+    worker.scheduler_config.max_num_batched_tokens = TOKENS
     worker.warm_up_group_sizes = lambda: calls.append("group sizes")
     worker.parallel_config = SimpleNamespace(elastic_ep_max_dp_size=max_ranks)
     model = SimpleNamespace(moe_layers=[SimpleNamespace(routed_experts=gpu.layer)])

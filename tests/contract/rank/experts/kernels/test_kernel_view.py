@@ -56,5 +56,14 @@ def test_incorrect_kernel_is_rejected(tmp_path):
     assert report["kernel"] in report["refused"] and "--moe-backend" in report["refused"]
 
 
+def test_kernel_never_gets_more_rows_than_the_limit(tmp_path):
+    report = run_moved_rank(tmp_path, 2, "chunked")
+    assert (report["refused"], report["wrong"]) == (None, [])
+
+
+def test_kernel_that_is_wrong_in_chunks_is_rejected(tmp_path):
+    assert "chunks" in run_moved_rank(tmp_path, 2, "confused")["refused"]
+
+
 def test_weight_with_custom_loader_is_rejected(tmp_path):
     assert "own_scale" in run_moved_rank(tmp_path, 2, "scaled")["refused"]

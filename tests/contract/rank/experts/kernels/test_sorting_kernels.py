@@ -93,6 +93,7 @@ class FakeLayer:
         kernel = SimpleNamespace(fused_experts=self.experts, impl=SimpleNamespace(_fused_experts=self._apply))
         self.quant_method = SimpleNamespace(moe_kernel=kernel)
         config = SimpleNamespace(parallel_config=SimpleNamespace(elastic_ep_max_dp_size=max_ranks))
+        config.scheduler_config = SimpleNamespace(max_num_batched_tokens=256)
         with set_current_vllm_config(config):
             self.mapper = KernelIdMapper.for_layer(self)
 
@@ -136,7 +137,7 @@ def test_scratch_grows_with_group_and_captured_buffers_stay_alive(manager, make)
     layer = FakeLayer(make, 2, 8)
     layer.step(0, 2)
     manager.lock()
-    first, workspace = weakref.ref(get_scratch(manager).permuted_idx), ElasticWorkspace(manager, 2)
+    first, workspace = weakref.ref(get_scratch(manager).permuted_idx), ElasticWorkspace(manager, 2, 256)
     for group_size in (3, 5, 4):
         workspace.reserve(group_size)
         assert layer.step(0, group_size) == [7, -1]
@@ -151,7 +152,7 @@ def test_previous_group_still_works_after_out_of_memory(manager, monkeypatch):
     layer = FakeLayer(fp8, 2, 8)
     layer.step(0, 2)
     manager.lock()
-    first, workspace = get_scratch(manager), ElasticWorkspace(manager, 2)
+    first, workspace = get_scratch(manager), ElasticWorkspace(manager, 2, 256)
     monkeypatch.setattr(torch.ops._moe_C, "moe_permute_sort_workspace_size", out_of_memory)
     with pytest.raises(PeerLost, match=r"\b3 ranks"):
         workspace.reserve(3)
@@ -165,7 +166,7 @@ def test_kernel_built_for_one_rank_works_in_any_group(manager, make, slots, warm
     layer, last = FakeLayer(make, 1, slots), slots - 1
     layer.step(0, warmed_up_for)
     manager.lock()
-    ElasticWorkspace(manager, warmed_up_for).reserve(3)
+    ElasticWorkspace(manager, warmed_up_for, 256).reserve(3)
     assert [layer.step(group_rank, 3) for group_rank in range(3)] == [[last, -1], [-1, -1], [-1, last]]
     assert layer.step(0, 1) == [last, last]
     assert layer.moe_config.num_experts == slots

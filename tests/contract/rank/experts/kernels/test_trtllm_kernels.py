@@ -6,13 +6,14 @@ from unittest.mock import MagicMock
 
 import pytest
 import torch
+from vllm.config import set_current_vllm_config
 from vllm.model_executor.layers.fused_moe import config as moe
 from vllm.model_executor.layers.fused_moe.activation import MoEActivation
 from vllm.model_executor.layers.fused_moe.experts.trtllm_fp8_moe import TrtLlmFp8ExpertsModular
 from vllm.model_executor.layers.fused_moe.experts.trtllm_nvfp4_moe import TrtLlmNvFp4ExpertsModular
 from vllm.platforms import current_platform
 
-from elastic_daemon.rank.experts.kernel_view import ExpertIdRange, KernelIdMapper, wrap_kernels_early
+from elastic_daemon.rank.experts.kernel_view import ExpertIdRange, KernelIdMapper
 from elastic_daemon.rank.experts.verify import _run_expert
 from tests.contract.models.moe_configs import made_for
 
@@ -29,6 +30,11 @@ def make_layer(config, experts, compute=None, **attrs):
         parameters=lambda: iter([torch.empty(0)]),
         **attrs,
     )
+
+
+def wrap(layer):
+    with set_current_vllm_config(SimpleNamespace(scheduler_config=SimpleNamespace(max_num_batched_tokens=256))):
+        return KernelIdMapper.for_layer(layer)
 
 
 @pytest.fixture
@@ -60,7 +66,7 @@ def test_fp8_kernel_gets_multiple_of_four_ids(launch, group_size, slots, num_ids
         return kwargs["num_experts"], local, 0 <= foreign < slots
 
     layer = make_layer(config, experts, compute)
-    wrap_kernels_early([layer])
+    wrap(layer)
     assert step(ExpertIdRange.from_layer(layer)) == (num_ids, slots - 1, False)
     for size in (group_size - 1, group_size + 1):
         id_range = ExpertIdRange(0, slots, size * slots)
@@ -68,11 +74,9 @@ def test_fp8_kernel_gets_multiple_of_four_ids(launch, group_size, slots, num_ids
         assert step(id_range) == (num_ids, slots - 1, False)
 
 
-def test_other_kernels_are_not_wrapped_early():
+def test_other_kernels_get_no_padding():
     layer = make_layer(made_for(0, 7, 37, BLOCK, BLOCK), object(), dict)
-    wrap_kernels_early([layer])
-    assert layer.quant_method.moe_kernel.impl._fused_experts is dict
-    assert KernelIdMapper.for_layer(layer)(topk_ids=None, global_num_experts=259)["global_num_experts"] == 259
+    assert wrap(layer)(topk_ids=[], global_num_experts=259)["global_num_experts"] == 259
 
 
 def test_verification_input_matches_padded_hidden_size():
