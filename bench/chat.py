@@ -43,6 +43,7 @@ PROMPTS = (
 TIMEOUT_S = 900.0
 RETRY_S = 0.5
 SETTLE_STEPS = 8
+MAX_MODEL_LEN = 4096  # CPU ranks, and ranks that share a GPU, have a small KV cache
 FALLEN_OFF_THE_BUS = 79
 
 ELASTIC_EP_FLAGS = (
@@ -234,7 +235,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     args, report = make_parser().parse_args(argv), ChatReport()
     os.environ["RAY_ADDRESS"] = "local"  # faults are injected on this node
     flags = [args.model, *ELASTIC_EP_FLAGS, "--elastic-ep-max-dp-size", str(args.ranks), "--device", args.device]
-    flags += ["--ranks-per-gpu", str(args.ranks_per_gpu), *args.serve_args]
+    flags += ["--ranks-per-gpu", str(args.ranks_per_gpu), "--max-model-len", str(MAX_MODEL_LEN), *args.serve_args]
     work = run_with_daemon(report, args.model, args.ranks - 1, lambda daemon: run_cycle(report, daemon, args), flags)
     return run_benchmark(report, work, args.json)
 

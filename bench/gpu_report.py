@@ -100,7 +100,9 @@ def format_results(results: Mapping[str, Mapping[str, Any]]) -> Iterator[str]:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.gpu_report", description=__doc__)
-    parser.add_argument("--out", type=Path, required=True, metavar="DIR", help="the directory for results and logs")
+    parser.add_argument(
+        "--out", type=Path, default="build/gpu-report", metavar="DIR", help="results and logs (default: %(default)s)"
+    )
     parser.add_argument("--steps", nargs="+", choices=STEPS, default=list(STEPS), help="default: all")
     parser.add_argument("--model", default=MODEL, help="directory or Hugging Face id (default: %(default)s)")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cuda", help="cpu only tests this command")
