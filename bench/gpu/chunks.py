@@ -1,6 +1,6 @@
 """Time one MoE layer on a full step of a large group, with its kernel called once and in chunks.
 
-One rank runs alone with the shapes of the whole group, so the times have no communication. Further arguments are vLLM's.
+One rank runs alone with the shapes of the whole group, so the times have no communication. Other flags are vLLM's.
 """
 
 import argparse
@@ -32,8 +32,8 @@ def compare(worker: ElasticWorker, ranks: int) -> None:
     weights, ids = torch.rand(tokens, num_ids.num_physical, device=device).topk(layer.top_k)
     print(f"{type(layer.quant_method.moe_kernel.fused_experts).__name__}, {ranks} x {tokens} tokens")
     first = None
-    for kernel.max_rows in (kernel.max_rows, 2 * kernel.max_rows, ranks * tokens):  # the workspace only grows
-        times = []
+    for rows in (kernel.max_rows, 2 * kernel.max_rows, ranks * tokens):  # the workspace only grows
+        kernel.max_rows, times = rows, []
         for _ in range(PASSES):
             started = time.perf_counter()
             output = layer.forward_modular(hidden.clone(), weights, ids.int())
@@ -42,7 +42,7 @@ def compare(worker: ElasticWorker, ranks: int) -> None:
         first = output if first is None else first
         peak = f"{torch.cuda.max_memory_allocated() / 2**30:.2f} GiB allocated at most, " if output.is_cuda else ""
         difference = (output - first).abs().max() / first.abs().max()
-        print(f"{kernel.max_rows} rows: {min(times) * 1000:.2f} ms, {peak}largest relative difference {difference:.1g}")
+        print(f"{rows} rows: {min(times) * 1000:.2f} ms, {peak}largest relative difference {difference:.1g}")
 
 
 def main(argv: Sequence[str] | None = None) -> int:

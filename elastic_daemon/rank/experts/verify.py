@@ -21,8 +21,8 @@ from vllm.config import VllmConfig, set_current_vllm_config
 from vllm.forward_context import set_forward_context
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
-from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.checkpoint.size.moe_workspace import SCALE_TILE_ROWS
+from elastic_daemon.controller.placement import IntArray
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches.overrides import override_attrs
 from elastic_daemon.rank.experts.kernel_view import ExpertIdRange, KernelIdMapper
