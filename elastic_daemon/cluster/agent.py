@@ -409,6 +409,14 @@ class Agent:
             self._joined = False
             self._proxy.break_connections()
 
+    def _check_addresses(self) -> None:
+        if self._joined and self._proxy.has_stranded_ranks(self._network.addresses):
+            self._network.refresh()  # the connection may be newer than the list
+            if self._proxy.has_stranded_ranks(self._network.addresses):
+                log.warning("ranks_reconnecting", reason="an address of their connections to the head node is gone")
+                self._joined = False
+                self._proxy.break_connections()
+
     async def _heartbeat_loop(self) -> None:
         while not self._exit_code.done():
             self.report(m.AgentHeartbeat(pages := export_pages(self._runtime.stable_path, self._node.ranks.pids)))
@@ -420,6 +428,7 @@ class Agent:
             self._report_watchdog()
             self._poll_client_ports()
             self._check_head()
+            self._check_addresses()
             self._notifier.tick(self._status_line, serving=self._joined)
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 

@@ -11,6 +11,7 @@ import os
 import socket
 import ssl
 import time
+from collections.abc import Collection
 from functools import partial
 from ipaddress import IPv4Address
 from typing import Any, Final, NamedTuple, Self
@@ -151,6 +152,7 @@ class RankProxy:
         self._relay_tasks: set[asyncio.Task[None]] = set()
         self._waiting: set[asyncio.Task[None]] = set()  # those that wait for a head
         self._relaying: set[asyncio.Task[Any]] = set()  # those that are not held
+        self._sources: dict[asyncio.Task[Any] | None, str] = {}  # the local address of each connection to the head
         self._control_socket: socket.socket | None = None
         self._agent_task: asyncio.Task[Any] | None = None
         self._generation = 0  # of the connections whose loss counts
@@ -169,6 +171,14 @@ class RankProxy:
             if self._control_socket is not None:
                 return get_unacked_s(self._control_socket)
         return 0.0
+
+    def has_stranded_ranks(self, addresses: Collection[str]) -> bool:
+        """Return whether a rank's connection is from none of this node's `addresses`, while the agent's own still is.
+
+        That happens if they were opened over different interfaces. The head would not notice, and ranks would hang.
+        """
+        own = self._sources.get(self._agent_task)
+        return own in addresses and any(source not in addresses for source in self._sources.values())
 
     async def open(self, runtime: RuntimeDir) -> None:
         for endpoint in ("control", "input", "output"):
@@ -272,11 +282,13 @@ class RankProxy:
         except OSError as error:
             self.last_error = HeadError.describe(self._address, error)
             return
-        self.last_error = None
+        self.last_error, task = None, asyncio.current_task()
+        self._sources[task] = remote.writer.get_extra_info("sockname")[0]
         if is_agent:
-            self._control_socket, self._agent_task = remote.writer.get_extra_info("socket"), asyncio.current_task()
+            self._control_socket, self._agent_task = remote.writer.get_extra_info("socket"), task
         try:
             is_intact = await relay(local, remote)
         finally:
+            del self._sources[task]
             if not is_intact and endpoint in ZMQ_ENDPOINTS and generation == self._generation:
                 self.cut_off.setdefault(pid, time.monotonic())

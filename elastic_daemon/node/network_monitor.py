@@ -41,7 +41,7 @@ class NetworkMonitor:
         self.head_host = head_host  # no route is derived from a name: an agent sets the address at which it connects
         self.peers: Collection[str] = ()  # the addresses of all nodes with ranks
         self.network: net.Network | None = None  # the last one that was available
-        self.interfaces: list[net.Interface] = []
+        self.addresses: set[str] = set()  # all that this node has
         self.error: str | None = None  # why there is no network now
         self.probe_address: tuple[str, int] | None = None
         self._probes: asyncio.Task[None] | None = None
@@ -75,8 +75,9 @@ class NetworkMonitor:
     def refresh(self) -> str | None:
         """Choose again, and return the error, if any. This does not block."""
         try:
-            self.interfaces = net.list_interfaces()
-            self._adopt(self._choose())
+            interfaces = net.list_interfaces()
+            self.addresses = {one.address for one in interfaces}
+            self._adopt(self._choose(interfaces))
             self.error = None
         except net.NetworkUnavailable as error:
             if str(error) != self.error:
@@ -87,17 +88,17 @@ class NetworkMonitor:
                 self.error = f"cannot use the network interfaces: {error.strerror}"
         return self.error
 
-    def _choose(self) -> net.Network:
-        own, head = {one.address for one in self.interfaces}, get_ipv4(self.head_host) or ANY_ADDRESS
-        remote = {peer for peer in self.peers if peer not in own and not net.is_loopback(peer)}
+    def _choose(self, interfaces: list[net.Interface]) -> net.Network:
+        head = get_ipv4(self.head_host) or ANY_ADDRESS
+        remote = {peer for peer in self.peers if peer not in self.addresses and not net.is_loopback(peer)}
         # A head on loopback, on all addresses or with a name does not say which network the other nodes are on.
         targets = remote if head == ANY_ADDRESS or net.is_loopback(head) else {head}
         is_local = net.is_loopback(head) and not remote
         current = self._fence.address or (net.LOOPBACK if is_local else "")
-        routed = net.find_routed(self.interfaces, targets, current, net.get_source_address)
+        routed = net.find_routed(interfaces, targets, current, net.get_source_address)
         if routed is None and not targets:
-            routed = net.find_default_interface(self.interfaces)
-        return net.choose_network(self._resolved_variables, self.interfaces, routed, is_local=is_local)
+            routed = net.find_default_interface(interfaces)
+        return net.choose_network(self._resolved_variables, interfaces, routed, is_local=is_local)
 
     def _adopt(self, network: net.Network) -> None:
         previous, address = self.network, network.interface.address

@@ -354,11 +354,10 @@ class Node:
             return
         for identity in self.ranks.pids:  # those of an earlier supervisor are not on record
             self._nccl_interfaces.setdefault(identity, previous.nccl)
-        present = {one.address for one in self.network.interfaces}
         for identity in (outdated := self._find_outdated()):
             used = self._nccl_interfaces[identity]
             log.warning("nccl_network_outdated", rank=identity[0], uses=", ".join(map(str, used)))
-            if any(one.address not in present for one in used):  # it could never connect again
+            if any(one.address not in self.network.addresses for one in used):  # it could never connect again
                 self.ranks.kill(identity, dump_stacks=False)
         self._owner.report(NetworkChanged(outdated))
 

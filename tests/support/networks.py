@@ -1,7 +1,6 @@
 """Nodes with a management network and a fast one, in network namespaces that reach nothing else. Needs root."""
 
 import contextlib
-import json
 import os
 import signal
 import subprocess
@@ -93,7 +92,3 @@ class Worker:
         agent = {descendants(self._init.pid)[1]} if self._init else set()
         own = (row[2].rpartition(":")[0] for row in rows if not any(f"pid={pid}," in "".join(row) for pid in agent))
         return {address for address in own if address.startswith("10.")}
-
-    def count_bytes(self, interface: str) -> int:
-        (link,) = json.loads(subprocess.check_output(("ip", "-n", self._netns, "-j", "-s", "link", "show", interface)))
-        return int(link["stats64"]["rx"]["bytes"] + link["stats64"]["tx"]["bytes"])

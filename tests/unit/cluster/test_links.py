@@ -97,6 +97,24 @@ async def test_data_is_relayed_between_nodes(tmp_path: Path, socket_dir: Path, k
         writer.close()
 
 
+async def test_rank_is_stranded_if_only_its_own_address_is_gone(socket_dir: Path, key: Path, monkeypatch) -> None:
+    sources = iter(("127.0.0.2", "127.0.0.3"))
+    monkeypatch.setattr(
+        "elastic_daemon.cluster.rank_proxy.connect_by_name",
+        lambda *head: asyncio.open_connection(*head, local_addr=(next(sources), 0)),
+    )
+    async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
+        with contextlib.closing(await asyncio.start_unix_server(cluster._echo, str(socket_dir / "a" / "control.sock"))):
+            for endpoint in ("control", "input"):  # the agent's connection, and a rank's
+                reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / f"{endpoint}.sock"))
+                cluster.writers.append(writer)
+                writer.write(b"x")
+                await reader.readexactly(1)
+        assert cluster.proxy.has_stranded_ranks({"127.0.0.2"})
+        assert not cluster.proxy.has_stranded_ranks({"127.0.0.2", "127.0.0.3"})
+        assert not cluster.proxy.has_stranded_ranks(set()), "the head notices that, and the addresses may return"
+
+
 async def test_worker_node_relays_only_its_own_user_to_the_store(socket_dir: Path, key: Path) -> None:
     async with Cluster(socket_dir / "a", socket_dir / "b", key) as cluster:
         address = cluster.proxy.store_host, cluster.proxy.store_port

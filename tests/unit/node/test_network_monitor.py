@@ -19,13 +19,19 @@ from elastic_daemon.wire import node_messages as m
 from tests.support.networks import FAST, MANAGEMENT, ip, private_network
 from tests.support.tools import require_namespaces
 
+pytestmark = pytest.mark.long
+
 START_FAST = f"address add {FAST}.2/24 dev fast0", "link set fast0 up"
 RENUMBER = f"address del {FAST}.2/24 dev fast0", f"address add {FAST}.22/24 dev fast0"
 
 
-@pytest.fixture(autouse=True)
-def network():
+@pytest.fixture(scope="module")
+def namespaces():
     require_namespaces()
+
+
+@pytest.fixture(autouse=True)
+def network(namespaces):
     with private_network():
         ip("link add mgmt0 type veth peer name fast0", f"address add {MANAGEMENT}.2/24 dev mgmt0", "link set mgmt0 up")
         ip(f"route add default via {MANAGEMENT}.1")
@@ -88,7 +94,7 @@ async def test_node_without_a_route_to_the_head_follows_its_peers(make_node, hea
         assert word.address == f"{FAST}.2"
 
 
-async def test_no_rank_starts_before_the_chosen_interface_is_up(make_node, tmp_path):
+async def test_no_rank_starts_before_the_chosen_interface_is_up(make_node):
     node, _, _ = make_node(f"{MANAGEMENT}.1", NCCL_SOCKET_IFNAME="fast")
     with pytest.raises(ElasticError, match=NCCL_ENV):
         node._bind_network((0, 1))

@@ -79,6 +79,13 @@ class FaultyLinks(Network, FaultyCluster):
         self.end = self.begin + self.rng.uniform(0.1, 20.0)
         self.later(self.begin, self.break_links)
         self.later(self.end, self.broken.clear)
+        self.later(self.begin + self.rng.uniform(0.0, 3.0), self.change_network)
+
+    def change_network(self):
+        if self.processes:
+            node = self.rng.choice(sorted(process.node for process in self.processes.values()))
+            ranks = tuple(process.identity for process in self.processes.values() if process.node == node)
+            self.dispatch(p.NetworkChanged(self.rng.choice(((), ranks)), node))
 
     def break_links(self):
         pairs = list(itertools.combinations(sorted(self.pods), 2))
