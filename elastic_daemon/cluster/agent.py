@@ -410,9 +410,9 @@ class Agent:
             self._proxy.break_connections()
 
     def _check_addresses(self) -> None:
-        if self._joined and self._proxy.has_stranded_ranks(self._network.addresses):
+        if self._joined and self._proxy.has_stranded_ranks(self._network.up_addresses):
             self._network.refresh()  # the connection may be newer than the list
-            if self._proxy.has_stranded_ranks(self._network.addresses):
+            if self._proxy.has_stranded_ranks(self._network.up_addresses):
                 log.warning("ranks_reconnecting", reason="an address of their connections to the head node is gone")
                 self._joined = False
                 self._proxy.break_connections()

@@ -22,7 +22,7 @@ GLOO_ENV: Final = "GLOO_SOCKET_IFNAME"
 NCCL_ENV: Final = "NCCL_SOCKET_IFNAME"
 LOOPBACK: Final = "127.0.0.1"
 
-_SIOCGIFFLAGS, _IFF_UP, _IFF_RUNNING = 0x8913, 0x1, 0x40
+_SIOCGIFFLAGS, _IFF_RUNNING = 0x8913, 0x40
 
 
 class NetworkUnavailable(ElasticError):
@@ -30,12 +30,12 @@ class NetworkUnavailable(ElasticError):
 
 
 class Interface(NamedTuple):
-    """One IPv4 address of an interface that is up. An interface's primary address comes first."""
+    """One IPv4 address of an interface. An interface's primary address comes first."""
 
     name: str
     address: str
     netmask: str = "255.255.255.0"
-    has_carrier: bool = True
+    is_up: bool = True  # and has a carrier
 
     @property
     def is_loopback(self) -> bool:
@@ -75,6 +75,11 @@ class Network:
     ignored: tuple[str, ...] = ()  # variables that select only loopback, which other nodes cannot reach
 
     @property
+    def nccl_bootstrap(self) -> Interface | None:
+        """The interface on which NCCL meets its peers: the first in the kernel's order, whatever the pattern's."""
+        return self.nccl[0] if self.nccl else None
+
+    @property
     def nccl_ifname(self) -> str:
         """Without "=", NCCL matches by prefix: eth1 would include eth10."""
         return "=" + ",".join(one.name for one in self.nccl) if self.nccl else ""
@@ -88,7 +93,7 @@ def choose_network(
     The variables that name an interface come first, because `VLLM_HOST_IP` is often on the management network.
     """
     gloo = variables.gloo and f"={variables.gloo}"  # Gloo takes a list of exact names
-    pinned = [one for one in interfaces if one.address == variables.host_ip]
+    pinned = [one for one in interfaces if one.is_up and one.address == variables.host_ip]
     matches = {
         GLOO_ENV: (variables.gloo, match_interfaces(gloo, interfaces, [*pinned, routed])),
         NCCL_ENV: (variables.nccl, match_interfaces(variables.nccl, interfaces, [*pinned, routed])),
@@ -104,18 +109,19 @@ def choose_network(
         elif value.lstrip("=") == "lo" or is_loopback(value):
             ignored.append(name)
         else:
-            present = ", ".join(map(str, interfaces))
+            present = ", ".join(str(one) for one in interfaces if one.is_up)
             raise NetworkUnavailable(f"{name}={value} matches no IPv4 interface that is up; this node has {present}")
     chosen_by, (interface, *_) = next(iter(chosen.items()), ("route", [routed]))
     if interface is None:
         raise NetworkUnavailable("no interface has a route to the other nodes")
     # NCCL uses an interface's first address. For an address that is routed to `lo`, that would be 127.0.0.1.
     names = {one.name for one in chosen.get(NCCL_ENV, [interface])}
-    first = {one.name: one for one in reversed(interfaces) if one.name in names}
-    nccl = sorted(
-        one._replace(has_carrier=True) for one in first.values() if interface.is_loopback or not one.is_loopback
-    )
-    return Network(interface._replace(has_carrier=True), tuple(nccl), chosen_by, tuple(ignored))
+    first: dict[str, Interface] = {}
+    for one in interfaces:
+        if one.name in names:
+            first.setdefault(one.name, one._replace(is_up=True))  # a link that flaps is still the same network
+    nccl = tuple(one for one in first.values() if interface.is_loopback or not one.is_loopback)
+    return Network(interface._replace(is_up=True), nccl, chosen_by, tuple(ignored))
 
 
 def match_interfaces(
@@ -123,7 +129,7 @@ def match_interfaces(
 ) -> list[Interface]:
     """Return what a pattern in NCCL's syntax selects: prefixes, after "=" exact names, and after "^" all but those.
 
-    They are in the pattern's order, and then in that of `preferred`. Those without a carrier count only if all lack it.
+    They are in the pattern's order, and then in that of `preferred`.
     """
     is_negated, pattern = pattern.startswith("^"), pattern.removeprefix("^")
     is_exact, pattern = pattern.startswith("="), pattern.removeprefix("=")
@@ -134,8 +140,7 @@ def match_interfaces(
         return next(hits, len(names))
 
     order = [*preferred, *interfaces]
-    found = [one for one in interfaces if (position(one) == len(names)) == is_negated]
-    found = [one for one in found if one.has_carrier] or found
+    found = [one for one in interfaces if one.is_up and (position(one) == len(names)) == is_negated]
     return sorted(found, key=lambda one: (position(one), order.index(one)))
 
 
@@ -171,8 +176,9 @@ def list_interfaces() -> list[Interface]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for name, addresses in psutil.net_if_addrs().items():
             for one in addresses:
-                if one.family == socket.AF_INET and (flags := _read_flags(sock, name)) & _IFF_UP:
-                    found.append(Interface(name, one.address, one.netmask or "32", bool(flags & _IFF_RUNNING)))
+                if one.family == socket.AF_INET:
+                    is_up = bool(_read_flags(sock, name) & _IFF_RUNNING)
+                    found.append(Interface(name, one.address, one.netmask or "32", is_up))
     return found
 
 
@@ -197,4 +203,5 @@ def find_default_interface(interfaces: Sequence[Interface]) -> Interface | None:
     with contextlib.suppress(OSError):
         routes = map(str.split, Path("/proc/net/route").read_text().splitlines()[1:])
         names = [route[0] for route in routes if route[7] == "00000000"]  # by their metrics
-    return min(interfaces, key=lambda one: (one.is_loopback, [*names, one.name].index(one.name)), default=None)
+    up = (one for one in interfaces if one.is_up)
+    return min(up, key=lambda one: (one.is_loopback, [*names, one.name].index(one.name)), default=None)

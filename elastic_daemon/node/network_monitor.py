@@ -42,6 +42,7 @@ class NetworkMonitor:
         self.peers: Collection[str] = ()  # the addresses of all nodes with ranks
         self.network: net.Network | None = None  # the last one that was available
         self.addresses: set[str] = set()  # all that this node has
+        self.up_addresses: set[str] = set()
         self.error: str | None = None  # why there is no network now
         self.probe_address: tuple[str, int] | None = None
         self._probes: asyncio.Task[None] | None = None
@@ -77,6 +78,7 @@ class NetworkMonitor:
         try:
             interfaces = net.list_interfaces()
             self.addresses = {one.address for one in interfaces}
+            self.up_addresses = {one.address for one in interfaces if one.is_up}
             self._adopt(self._choose(interfaces))
             self.error = None
         except net.NetworkUnavailable as error:
@@ -117,4 +119,9 @@ class NetworkMonitor:
         )
         if network.ignored and (previous is None or not previous.ignored):
             log.warning("network_variable_ignored", names=network.ignored, reason="other nodes cannot reach loopback")
-        asyncio.get_running_loop().call_soon(self._on_change, previous)  # the caller may be executing a decision
+        # Other interfaces that match a pattern may come and go, as the bridges of containers do.
+        if previous is None or (previous.interface.address, previous.nccl_bootstrap) != (
+            address,
+            network.nccl_bootstrap,
+        ):
+            asyncio.get_running_loop().call_soon(self._on_change, previous)  # the caller may be executing a decision

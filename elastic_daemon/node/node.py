@@ -120,7 +120,7 @@ class Node:
         self._request: Configure | None = None
         self.model: ModelInfo | None = None
         self.network: NetworkMonitor | None = None
-        self._nccl_interfaces: dict[Identity, tuple[Interface, ...]] = {}  # with which each rank was started
+        self._nccl_interfaces: dict[Identity, Interface | None] = {}  # with which each rank was started
         if config.head_host is not None:
             variables = NetworkVariables.read(os.environ)
             self.network = NetworkMonitor(variables, config.head_host, fence, self._on_network_change)
@@ -337,14 +337,14 @@ class Node:
             return None
         if self.network.refresh() or self.network.network is None:
             raise ElasticError(self.network.error)
-        self._nccl_interfaces[identity] = self.network.network.nccl
+        self._nccl_interfaces[identity] = self.network.network.nccl_bootstrap
         return self.network.network.nccl_ifname
 
     def _find_outdated(self) -> tuple[Identity, ...]:
         """NCCL looks its addresses up once per process, whereas the ranks' own sockets follow in the next regroup."""
         if self._config.device is not Device.CUDA or self.network is None or self.network.network is None:
             return ()
-        current = self.network.network.nccl
+        current = self.network.network.nccl_bootstrap
         return tuple(identity for identity, used in self._nccl_interfaces.items() if used != current)
 
     def _on_network_change(self, previous: Network | None) -> None:
@@ -353,11 +353,11 @@ class Node:
         if previous is None:
             return
         for identity in self.ranks.pids:  # those of an earlier supervisor are not on record
-            self._nccl_interfaces.setdefault(identity, previous.nccl)
+            self._nccl_interfaces.setdefault(identity, previous.nccl_bootstrap)
         for identity in (outdated := self._find_outdated()):
             used = self._nccl_interfaces[identity]
-            log.warning("nccl_network_outdated", rank=identity[0], uses=", ".join(map(str, used)))
-            if any(one.address not in self.network.addresses for one in used):  # it could never connect again
+            log.warning("nccl_network_outdated", rank=identity[0], uses=str(used or "its default"))
+            if used is not None and used.address not in self.network.addresses:  # it could never connect again
                 self.ranks.kill(identity, dump_stacks=False)
         self._owner.report(NetworkChanged(outdated))
 

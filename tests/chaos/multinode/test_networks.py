@@ -11,7 +11,7 @@ from tests.e2e.cluster import Cluster, assert_correct_output, log_records, under
 from tests.support.networks import FAST, HEAD_NAME, MANAGEMENT, Worker, head_networks, ip
 from tests.support.tools import require_namespaces
 
-pytestmark = [pytest.mark.chaos, pytest.mark.serial]
+pytestmark = pytest.mark.chaos
 
 PORT = 7700
 UNSET = dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "VLLM_HOST_IP"), "")
@@ -54,13 +54,14 @@ def get_worker_pids(cluster):
 
 def test_collectives_follow_the_network_without_a_restart(deployment):
     late, chosen = deployment.workers
-    ip(f"address add {FAST}.100/24 dev fast0")
     deployment.point_name_at(f"{FAST}.100")
     vllm_flags = "-dp", "3", "-dpl", "1", "--data-parallel-address", HEAD_NAME, "--data-parallel-rpc-port", str(PORT)
     late.run("serve", "--headless", "--device", "cpu", *vllm_flags, *deployment.key, **UNSET)
     deployment.start_agent(chosen, NCCL_SOCKET_IFNAME="^lo,mgmt")
     with contextlib.ExitStack() as stack:
         stack.callback((starting := deployment.start_head(f"{FAST}.100")).stop)
+        starting.wait_for(lambda: starting.logged("address_absent"), 180)
+        ip(f"address add {FAST}.100/24 dev fast0")
         starting.wait_for(lambda: log_records(chosen.log.read_text(), "network_unavailable"), 180)
         chosen.start_fast()
         with starting as cluster:

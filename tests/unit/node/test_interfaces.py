@@ -40,10 +40,14 @@ def test_patterns_have_nccls_syntax(pattern, expected):
     assert match_interfaces(pattern, INTERFACES) == expected
 
 
-def test_interface_without_a_carrier_is_the_last_resort():
-    unplugged = IB0._replace(has_carrier=False)
-    assert match_interfaces("ib", [unplugged, IB1]) == [IB1]
-    assert match_interfaces("ib", [unplugged]) == [unplugged]
+def test_interface_that_is_down_matches_no_pattern():
+    assert match_interfaces("ib", [IB0._replace(is_up=False), IB1]) == [IB1]
+
+
+def test_node_stays_on_its_routed_network_while_the_link_is_down():
+    down = ETH1._replace(is_up=False)
+    before, after = (choose_network(NetworkVariables(), [LO, one], one, is_local=False) for one in (ETH1, down))
+    assert before == after
 
 
 @pytest.mark.parametrize(

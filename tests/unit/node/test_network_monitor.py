@@ -33,7 +33,9 @@ def namespaces():
 @pytest.fixture(autouse=True)
 def network(namespaces):
     with private_network():
-        ip("link add mgmt0 type veth peer name fast0", f"address add {MANAGEMENT}.2/24 dev mgmt0", "link set mgmt0 up")
+        for name in ("mgmt0", "fast0"):
+            ip(f"link add {name} type bridge")  # without ports, it has a carrier as soon as it is up
+        ip(f"address add {MANAGEMENT}.2/24 dev mgmt0", "link set mgmt0 up")
         ip(f"route add default via {MANAGEMENT}.1")
         yield
 
@@ -99,6 +101,7 @@ async def test_no_rank_starts_before_the_chosen_interface_is_up(make_node):
     with pytest.raises(ElasticError, match=NCCL_ENV):
         node._bind_network((0, 1))
     ip(*START_FAST)
+    await asyncio.wait_for(node.network.wait(), 30)
     assert node._bind_network((0, 2)) == "=fast0"
 
 
@@ -111,6 +114,14 @@ async def test_gpu_rank_is_outdated_by_a_better_network_and_killed_without_its_o
     node.ranks.kill.assert_not_called()
     await fence(node, *RENUMBER)
     node.ranks.kill.assert_called_once_with((1, 2), dump_stacks=False)
+
+
+async def test_another_matching_interface_disturbs_no_rank(make_node):
+    node, reports, _ = make_node(f"{MANAGEMENT}.1", Device.CUDA, NCCL_SOCKET_IFNAME="^lo")
+    node._bind_network((0, 1))
+    await fence(node, "link add new0 up type bridge", "address add 10.5.0.1 dev new0")
+    assert not any(isinstance(report, NetworkChanged) for report in reports)
+    assert node._bind_network((1, 2)) == "=mgmt0,new0"
 
 
 @pytest.mark.parametrize("host", [f"{FAST}.2", "0.0.0.0", "head0"])
