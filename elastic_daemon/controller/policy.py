@@ -43,6 +43,7 @@ class Policy:
     kv_pool: bool = False  # ranks keep their KV blocks in host memory that the ranks of a node share
     integrity_checks: bool = False  # ranks check their weights and arithmetic
     replace_nodes: bool = False  # evict a worker node that has lost a GPU
+    books_nodes: bool = False  # worker nodes are added to fit the target, so a scale-up waits for its GPUs
     survive_nodes: int = 0  # how many nodes may fail without the loss of an expert
     max_start_attempts: int = 3  # consecutive failures before startup or an operation fails, or a GPU is barred
     drain_timeout_s: float = 30.0  # after this, a rank with a `drain` verdict leaves regardless

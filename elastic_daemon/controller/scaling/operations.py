@@ -177,12 +177,27 @@ class OperationManager:
             if error := self._drain_error(operation) if is_drain else self._scale_error(operation):
                 return self._report_result(operation, OperationState.INVALID, error)
             self.cancel_automatic(f"canceled by operation {operation.id}")
+        if (other := self._operation) is not None and self._supersedes(operation, other):
+            self._roll_back(OperationState.ROLLED_BACK, f"canceled by operation {operation.id}")
         if self._operation is not None:
             return self._reject_busy(operation, self._operation)
         self._operation = operation
         core.arm(Deadline.OPERATION, operation.timeout_s)
         core.record_event("operation_started", operation=operation.id, kind=operation.kind, target=operation.target)
         self.advance()
+
+    def _supersedes(self, operation: Operation, other: Operation) -> bool:
+        """A smaller target ends a wait for nodes, which may never come."""
+        is_waiting = other.rollback is None and self._core.phase in SETTLED_PHASES and self._waits_for_nodes(other)
+        is_smaller = operation.kind is OperationKind.SCALE and operation.target < other.target
+        return is_waiting and is_smaller and self._scale_error(operation) is None
+
+    def _may_wait_for_nodes(self, operation: Operation) -> bool:
+        """The autoscaler never does: it grows once the nodes for its recommendation have joined."""
+        return self._core.policy.books_nodes and not operation.automatic
+
+    def _waits_for_nodes(self, operation: Operation) -> bool:
+        return self._may_wait_for_nodes(operation) and not self._capacity.waiting_for_gpu.isdisjoint(operation.ranks)
 
     def advance(self) -> None:
         operation, phase = self._operation, self._core.phase
@@ -266,7 +281,8 @@ class OperationManager:
             return core.arm(Deadline.OPERATION, core.policy.join_delay_s)
         if operation.extend_on_progress and operation.has_begun and operation.rollback is None:
             self._capacity.start_missing_ranks()  # a backoff may have expired in this same tick
-            if any(map(self._is_progressing, operation.ranks)):
+            expects_nodes = self._waits_for_nodes(operation) and operation.timeout_s < core.policy.start_timeout_s
+            if expects_nodes or any(map(self._is_progressing, operation.ranks)):
                 operation.timeout_s *= 2
                 return core.deadlines.arm(Deadline.OPERATION, operation.started + operation.timeout_s)
         reason = f"not finished within {operation.timeout_s:g} s, while {operation.phase}"
@@ -292,7 +308,7 @@ class OperationManager:
             elif core.phase is not Phase.SERVING:
                 operation.phase = core.phase.value
             else:
-                operation.phase = "starting ranks"
+                operation.phase = "waiting for GPUs" if self._waits_for_nodes(operation) else "starting ranks"
         if operation.phase != operation.reported_phase:
             operation.reported_phase = operation.phase
             core.record_event("operation_phase", operation=operation.id, phase=operation.phase)
@@ -369,7 +385,7 @@ class OperationManager:
         absent = {rank for rank in wanted if not capacity.is_alive(rank)}
         if excluded := absent & operation.excluded_since & capacity.left_out.keys():
             return f"the operation needs rank {min(excluded)}, which was excluded while the operation was waiting"
-        if gpus.is_known and (shortage := gpus.check_capacity(absent)):
+        if gpus.is_known and not self._may_wait_for_nodes(operation) and (shortage := gpus.check_capacity(absent)):
             return shortage
         operation.ranks = tuple(sorted(absent | leaving))
         operation.released = {rank: reason for rank, reason in capacity.left_out.items() if rank in absent}
@@ -446,6 +462,7 @@ class OperationManager:
             return self._finish(OperationState.DONE, f"serving with {len(serving)} ranks")
         for rank in sorted(capacity.wanted.intersection(operation.ranks)):
             has_no_gpu = rank in capacity.waiting_for_gpu and not capacity.gpus.count_assignable({rank})
+            has_no_gpu &= not self._may_wait_for_nodes(operation)
             if rank in capacity.left_out or has_no_gpu or capacity.restart_backoff.has_exhausted_attempts(rank):
                 return self._roll_back(OperationState.ROLLED_BACK, f"rank {rank} {capacity.start_failure_reason(rank)}")
 

@@ -101,6 +101,7 @@ def make_startup_config(model_info: ModelInfo, settings: Settings, target: int) 
         regroup_timeout_s=REGROUP_TIMEOUT_S[settings.device],
         host_copies=settings.host_copies_for_peers,
         replace_nodes=settings.evict_workers is not None,
+        books_nodes=settings.agents is not None,
         survive_nodes=settings.survive_hosts or 0,
         integrity_checks=settings.integrity_checks_enabled,
     )

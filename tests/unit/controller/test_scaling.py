@@ -359,6 +359,39 @@ def test_scale_up_is_rejected_without_free_gpus() -> None:
     assert [start.gpu for start in of(p.StartRank, shell.scale(5))] == ["GPU-e"]
 
 
+FOUR_GPUS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d")
+
+
+def wait_for_nodes(patient: bool = False) -> Shell:
+    """Return a group of four that scales to six, on a cluster that has yet to provide the GPUs."""
+    shell = Shell(replace(SCALING, books_nodes=True, start_timeout_s=600.0), GpuPool(FOUR_GPUS, 1, 0.0)).serve()
+    assert not of(p.StartRank, shell.scale(6, patient=patient))
+    assert shell.report().state is State.RUNNING
+    return shell
+
+
+def test_scale_up_waits_for_nodes_that_are_booked_for_it() -> None:
+    shell = wait_for_nodes()
+    shell.report_gpus(*FOUR_GPUS, "GPU-e@b", "GPU-f@b")
+    check_result(shell.settle(), State.DONE, 6)
+
+
+@pytest.mark.parametrize(("patient", "waited_s"), [(False, 60.0), (True, 960.0)])
+def test_wait_for_nodes_times_out(patient: bool, waited_s: float) -> None:
+    shell = wait_for_nodes(patient=patient)
+    while shell.report().state is State.RUNNING:
+        shell.tick()
+    check_result(shell, State.TIMED_OUT, 4)
+    assert shell.report().ended - shell.report().started == pytest.approx(waited_s)
+
+
+def test_only_a_smaller_target_ends_the_wait_for_nodes() -> None:
+    shell = wait_for_nodes()
+    assert of(p.OperationChanged, shell.scale(6))[-1].report.state is State.BUSY
+    shell.scale(4)
+    check_result(shell.settle(), State.DONE, 4)
+
+
 def overdue_with_too_few_to_join(policy, timeout_s):
     """Let a patient scale-up time out while its new rank is ready, and three of the four others are dead."""
     shell = Shell(replace(policy, slots=6)).serve()
