@@ -45,6 +45,8 @@ class VllmEnvVar:
 
 REASON_DEV_MODE = "development endpoints can stop or change single ranks without the daemon's knowledge"
 REASON_DP_ENV = "the daemon numbers and connects the ranks itself; use --data-parallel-size"
+REASON_WHOLE_GPUS = "ranks share no GPU with other Ray jobs"
+REASON_NO_BUNDLES = "ranks use no placement group; select GPUs with --device-ids"
 
 VLLM_SERVER_ENV_VARS = (
     VllmEnvVar("VLLM_API_KEY", EnvVarEffect.SETTING, "the API key, if no other is given", "api_key"),
@@ -70,6 +72,12 @@ VLLM_SERVER_ENV_VARS = (
     VllmEnvVar("VLLM_HTTP_TIMEOUT_KEEP_ALIVE", EnvVarEffect.SHARED, "seconds that an idle connection stays open"),
     VllmEnvVar("VLLM_LOG_STATS_INTERVAL", EnvVarEffect.SHARED, "seconds between statistics log lines"),
     VllmEnvVar("VLLM_SKIP_MODEL_NAME_VALIDATION", EnvVarEffect.SHARED, "requests may name any model"),
+    VllmEnvVar("VLLM_RAY_DP_PACK_STRATEGY", EnvVarEffect.SHARED, "`strict` or `fill`; `span` is refused"),
+    VllmEnvVar("VLLM_RAY_DP_PLACEMENT_NODE_IPS", EnvVarEffect.SHARED, "the Ray nodes to use besides the head node"),
+    VllmEnvVar("VLLM_RAY_EXTRA_ENV_VARS_TO_COPY", EnvVarEffect.SHARED, "variables to copy to agents on Ray"),
+    VllmEnvVar("VLLM_RAY_EXTRA_ENV_VAR_PREFIXES_TO_COPY", EnvVarEffect.SHARED, "prefixes of more such variables"),
+    VllmEnvVar("VLLM_RAY_PER_WORKER_GPUS", EnvVarEffect.REFUSED, REASON_WHOLE_GPUS, off_values=("1", "1.0")),
+    VllmEnvVar("VLLM_RAY_BUNDLE_INDICES", EnvVarEffect.REFUSED, REASON_NO_BUNDLES, off_values=("",)),
 )
 """tests/contract/vllm_compat/config/test_vllm_variables.py checks this list against vLLM's source."""
 

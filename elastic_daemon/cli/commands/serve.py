@@ -7,6 +7,7 @@ import structlog
 
 from elastic_daemon.cli.process_setup import export_log_settings, prepare_process, warn_if_loopback_in_container
 from elastic_daemon.cluster import compatibility
+from elastic_daemon.cluster.ray.sidecar import reserve_head_gpus
 from elastic_daemon.errors import ConfigError, explain_import_errors
 from elastic_daemon.head.master.process import SupervisorResources
 from elastic_daemon.head.master.startup import create_master
@@ -32,6 +33,7 @@ def run_serve(sources: SettingsSources, loaded: LoadedSettings) -> int:
     prepare_process(settings.runtime_dir)
     export_log_settings(settings)
     _start_logging(loaded)
+    reserve_head_gpus(settings)
     if settings.hosts_listen is not None:
         compatibility.describe_running()  # a later supervisor could find another version on disk
     with closing(create_master(settings, supervise)) as master:

@@ -17,10 +17,12 @@ that the multi-port mode still opens its ports.
 """
 
 import argparse
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from elastic_daemon.cluster.ray.discovery import RayNode
+from elastic_daemon.cluster.ray.variables import RayVariables
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import preparse_flags
 from elastic_daemon.settings.schema import Settings
@@ -95,7 +97,7 @@ def parse_multinode_flags(
     except argparse.ArgumentError as error:
         raise ConfigError(str(error)) from error
     if args.backend == "ray":
-        return _place_on_ray(args, ranks, find_ray_node(), tuple(other_flags))
+        return _place_on_ray(args, ranks, find_ray_node, tuple(other_flags))
     if args.nodes > 1:
         _divide_among_nodes(args, ranks)
     lb = _parse_external_lb(args, ranks)
@@ -123,19 +125,21 @@ def parse_multinode_flags(
 
 
 def _place_on_ray(
-    args: argparse.Namespace, ranks: int | None, node: RayNode | None, other_flags: tuple[str, ...]
+    args: argparse.Namespace, ranks: int | None, find_node: Callable[[], RayNode | None], other_flags: tuple[str, ...]
 ) -> MultiNodeArgs:
-    """Fill this node first, as vLLM does. Without a cluster vLLM starts Ray on this node, so all ranks are here."""
+    """Fill this node's free GPUs first. Without a cluster vLLM starts Ray on this node, so all ranks are here."""
     if args.headless or args.nodes > 1 or _parse_external_lb(args, ranks) is not None:
         raise ConfigError(
             "--data-parallel-backend ray starts all ranks from one server: remove it, or the flags for several servers"
         )
-    if node is None:
+    fill = RayVariables.from_environ(os.environ).fill
+    if (node := find_node()) is None:
         return MultiNodeArgs(None, None, False, other_flags)
-    # A local size that holds the whole group does not limit its growth on this node.
-    local = args.local if args.local is not None and args.local != ranks else max(args.local or 0, node.ranks)
-    head = f"{args.address or node.address}:{args.port}"
-    return MultiNodeArgs(head, local, False, other_flags, ray_node_ranks=local or 1)
+    # A local size that holds the whole group limits neither its growth on this node nor its spares.
+    limit = None if args.local == ranks else args.local
+    per_node = node.largest_node_ranks if fill else limit or node.ranks_per_node or node.largest_node_ranks
+    head, local = f"{args.address or node.address}:{args.port}", node.free_ranks if limit is None else limit
+    return MultiNodeArgs(head, local, False, other_flags, ray_node_ranks=per_node or 1)
 
 
 def _divide_among_nodes(args: argparse.Namespace, ranks: int | None) -> None:

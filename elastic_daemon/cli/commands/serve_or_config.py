@@ -13,6 +13,7 @@ from elastic_daemon.cli.commands.config import show_config
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query, parse_serve_argv, show_help
 from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
 from elastic_daemon.cluster.ray.discovery import RayNode, find_ray_node
+from elastic_daemon.cluster.ray.variables import RayVariables
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import partition_flags, peek_flag, peek_tp_size, select_devices
 from elastic_daemon.settings.resolve import add_config_locations
@@ -51,6 +52,8 @@ def run_serve_or_config(parser: argparse.ArgumentParser, argv: list[str]) -> int
     if (multinode := _apply_multinode_flags(args, engine_flags, create_key=not show_only)) is not None:
         sources = replace(_build_sources(args, multinode.other_flags), consumed_flags=multinode_flags())
     loaded = sources.load()
+    if loaded.settings.agents is not None:
+        RayVariables.from_environ(os.environ)  # refuse them now, and not in the agent pool
     if show_only:
         return show_config(loaded, as_json="json" in args)
     if multinode is not None and multinode.is_worker:

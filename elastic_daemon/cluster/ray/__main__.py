@@ -24,7 +24,7 @@ def main() -> NoReturn:
     configure_logging()
     reason = "Ray has stopped on this node"
     try:
-        AgentPool(AgentPoolConfig.model_validate_json(config)).run()
+        AgentPool(AgentPoolConfig.model_validate_json(config), int(master_pid)).run()
     except RayError as error:
         reason = str(error)
     structlog.get_logger(__name__).warning("ray_lost", reason=reason)

@@ -7,6 +7,7 @@ import fcntl
 import os
 import shutil
 import signal
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,7 +33,7 @@ class ProcessId(NamedTuple):
 
 
 class AgentDir:
-    """Holds the agent's key and exit status, and the ids of the agent and its current actor.
+    """Holds the agent's key and exit status, its GPUs, and the ids of the agent and its current actor.
 
     The agent monitor locks the directory itself for its lifetime, which also keeps systemd-tmpfiles from cleaning it.
     """
@@ -73,6 +74,16 @@ class AgentDir:
     @property
     def actor(self) -> ProcessId | None:
         return self._read_process_id("actor")
+
+    def set_units(self, units: Iterable[str]) -> None:
+        self._write_atomically("units", " ".join(units))
+
+    @property
+    def units(self) -> list[str]:
+        """The GPUs that the agent uses, which each of its actors must reserve."""
+        with contextlib.suppress(OSError):
+            return (self.path / "units").read_text().split()
+        return []
 
     def set_agent(self, pid: int) -> None:
         with contextlib.suppress(OSError):  # the disk is full, or the agent has exited

@@ -12,21 +12,15 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from elastic_daemon.cluster.ray.agent_dir import AgentDir
 from watchdog.system.linux import die_with_parent
 
-RAY_ENV_PREFIXES: Final = ("RAY_", "OMP_NUM_THREADS", "PYTHONBREAKPOINT")
-"""Prefixes of the variables that Ray sets for actors. Some are secret, and one would change how ranks compute."""
-
 
 def run_agent(command: Sequence[str], agent_dir: AgentDir) -> int:
     """Run the agent and return its exit status."""
-    env = {name: value for name, value in os.environ.items() if not name.startswith(RAY_ENV_PREFIXES)}
-    env["PYTHONSAFEPATH"] = "1"  # modules in Ray's working directory could shadow ours
     setup = partial(die_with_parent, os.getpid())
-    agent = subprocess.Popen(command, env=env, preexec_fn=setup)  # noqa: PLW1509 (this process has one thread)
+    agent = subprocess.Popen(command, preexec_fn=setup)  # noqa: PLW1509 (this process has one thread)
     agent_dir.set_agent(agent.pid)
     return agent.wait()
 

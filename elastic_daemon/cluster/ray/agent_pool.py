@@ -4,6 +4,9 @@ Agents exit with the daemon. If this process exits they keep running, and the ne
 agent that has lost its actor gets a new one.
 """
 
+import contextlib
+import math
+import os
 import re
 import socket
 import time
@@ -16,15 +19,16 @@ import ray
 import structlog
 from ray._private.state import actors
 from ray.exceptions import ActorUnavailableError, OutOfMemoryError, RayError, RayTaskError, WorkerCrashedError
-from ray.util.placement_group import placement_group
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from elastic_daemon.cluster.certificates import CertificateAuthority
-from elastic_daemon.cluster.ray.actor import ActorLocation, AgentActor, AgentExit
+from elastic_daemon.cluster.ray.actor import ActorLocation, AgentActor, AgentExit, AgentRunning
 from elastic_daemon.cluster.ray.agent_dir import has_agent
-from elastic_daemon.cluster.ray.discovery import find_cluster_address
-from elastic_daemon.cluster.ray.pool_size import GroupReport, PoolSizer
+from elastic_daemon.cluster.ray.discovery import count_free_units, join_cluster
+from elastic_daemon.cluster.ray.head_actor import NAME_PREFIX, get_head_actor
+from elastic_daemon.cluster.ray.pool_size import GroupReport, NodeRequest, PoolSizer, count_needed_ranks, request_node
+from elastic_daemon.cluster.ray.reservation import pin_to_node, resource_options
 from elastic_daemon.cluster.ray.sidecar import AgentPoolConfig
+from elastic_daemon.cluster.ray.variables import NODE_IPS, RayVariables
 from elastic_daemon.node.runtime.directory import http_socket_path
 from watchdog.system.linux import wait_readable
 
@@ -33,7 +37,6 @@ log = structlog.get_logger(__name__)
 NODE_ID_LABEL: Final = "ray.io/node-id"
 
 POLL_INTERVAL_S: Final = 0.5
-CONNECT_RETRY_INTERVAL_S: Final = 5.0
 REPORT_TIMEOUT_S: Final = 3.0
 
 SCAN_INTERVAL_S: Final = 5.0
@@ -52,18 +55,18 @@ SCHEDULING_TIMEOUT_S: Final = 20.0
 class _ActorState:
     """An actor and its outstanding call.
 
-    `excluded_nodes` are those that it was told to avoid. `node` is set once it has reported its location, and
-    `pinned_node` if it is meant to adopt the agent on that node.
+    It has either a `request` for a new node, or a `pinned_node` whose agent it adopts. `node` and `ranks` are set once
+    it has reported its location.
     """
 
     actor: Any
     pending_call: Any
-    created_at: float
-    excluded_nodes: frozenset[str] = frozenset()
+    request: NodeRequest | None = None
     node: str | None = None
     pinned_node: str | None = None
     address: str = ""
-    wait_logged: bool = False
+    ranks: int = 0
+    unreserved: int = 0
     stopping: bool = False
 
     @property
@@ -73,12 +76,17 @@ class _ActorState:
 
 
 class AgentPool:
-    def __init__(self, config: AgentPoolConfig) -> None:
+    def __init__(self, config: AgentPoolConfig, master_pid: int) -> None:
         """Raise ConfigError if the hosts key cannot sign certificates."""
         self._config = config
+        self._master_pid = master_pid
+        self._variables = RayVariables.from_environ(os.environ)
         self._authority = CertificateAuthority(config.key_path)
         self._sizer = PoolSizer(config.max_ranks, config.local_ranks, config.ranks_per_node, config.initial_ranks)
         self._at_limit = False
+        self._log_wait_at: float | None = None  # when to report that Ray has no node
+        self._head_call: Any = None
+        self._head_unreserved = 0
         self._actors: list[_ActorState] = []
         self._backoff_until: dict[str, float] = {}
         self._next_backoff_s: dict[str, float] = {}
@@ -90,51 +98,37 @@ class AgentPool:
 
     def run(self) -> None:
         """Run until Ray stops on this node. Raises RayError."""
-        self._connect()
+        join_cluster(self._config.head_address, lambda reason: log.warning("ray_out_of_reach", reason=reason))
+        log.info("ray_joined", address=ray.get_runtime_context().gcs_address)
         raylet = _connect_raylet()
         self._head_node_id = ray.get_runtime_context().get_node_id()
-        reservation, requested_at = self._reserve_head_resources(), time.monotonic()
         for name in ray.util.list_named_actors():  # left by the previous pool
-            actor = ray.get_actor(name)
-            self._actors.append(_ActorState(actor, actor.settle.remote(), time.monotonic()))
+            if not name.startswith(NAME_PREFIX):
+                actor = ray.get_actor(name)
+                self._actors.append(_ActorState(actor, actor.settle.remote()))
         while not wait_readable(raylet, POLL_INTERVAL_S):
+            self._keep_head_reserved()
             for state in tuple(self._actors):
                 if _is_ready(state.pending_call):
                     self._on_actor_reply(state)
             self._scan_nodes()
             self._collect_scans()
-            self._drop_unschedulable()
             self._resize()
-            if reservation is not None and time.monotonic() - requested_at > SCHEDULING_TIMEOUT_S:
-                if not _is_ready(reservation):
-                    log.warning(
-                        "ray_reservation_failed", reason="this node has too few free resources for --local-ranks"
-                    )
-                reservation = None
 
-    def _connect(self) -> None:
-        logged = None
-        while True:
-            try:
-                ray.init(
-                    address=find_cluster_address(),
-                    namespace=f"elastic-daemon-{self._config.head_address}",
-                    log_to_driver=False,
-                    logging_level="error",
-                )
-                return log.info("ray_joined", address=ray.get_runtime_context().gcs_address)
-            except (ConnectionError, RuntimeError, RayError) as error:
-                if str(error) != logged:
-                    logged = str(error)
-                    log.warning("ray_out_of_reach", reason=logged)
-            time.sleep(CONNECT_RETRY_INTERVAL_S)
+    def _keep_head_reserved(self) -> None:
+        """Poll the head node's actor. If it has died, the next call creates another."""
+        config = self._config
+        if not config.head_units or (self._head_call is not None and not _is_ready(self._head_call)):
+            return
+        with contextlib.suppress(RayError):
+            unreserved = 0 if self._head_call is None else ray.get(self._head_call)
+            if unreserved > self._head_unreserved:
+                log.warning("ray_reservation_failed", reason=self._describe_unreserved(unreserved))
+            self._head_unreserved = unreserved
+        self._head_call = get_head_actor(self._master_pid, config.resource).keep.remote(config.head_units)
 
-    def _reserve_head_resources(self) -> Any:
-        """Reserve the head node's own ranks for this process's lifetime. Return a ref to wait on, if it has any."""
-        if not (units := self._config.local_ranks * self._config.units_per_rank):
-            return None
-        bundle, selector = {self._config.resource: units}, {NODE_ID_LABEL: self._head_node_id}
-        return placement_group([bundle], bundle_label_selector=[selector]).ready()
+    def _describe_unreserved(self, units: int) -> str:
+        return f"Ray lost the reservation of {units} of this node's {self._config.resource}s, and another job has them"
 
     def _scan_nodes(self) -> None:
         """Look for agents without an actor. Ray would give their GPUs to other jobs, or scale their nodes down."""
@@ -144,10 +138,10 @@ class AgentPool:
         self._next_scan_at, self._scan_due = now + SCAN_INTERVAL_S, False
         self._scanned_nodes |= self._occupied_nodes
         for info in ray.nodes():
-            node, has_capacity = info["NodeID"], info["Resources"].get(config.resource, 0) >= config.units_per_node
+            node, has_capacity = info["NodeID"], info["Resources"].get(config.resource, 0) >= config.units_per_rank
             if info["Alive"] and has_capacity and node not in self._scanned_nodes:
                 self._scanned_nodes.add(node)
-                remote = ray.remote(num_cpus=0, max_calls=1, max_retries=0, scheduling_strategy=_pin_to_node(node))
+                remote = ray.remote(num_cpus=0, max_calls=1, max_retries=0, scheduling_strategy=pin_to_node(node))
                 self._pending_scans[node] = remote(has_agent).remote(config.head_address), now
 
     def _collect_scans(self) -> None:
@@ -157,18 +151,11 @@ class AgentPool:
             del self._pending_scans[node]
             try:
                 if ray.get(result_ref) and node not in self._occupied_nodes:
-                    self._actors.append(self._create_actor(pinned_node=node))
+                    self._actors.append(self._create_actor(None, pinned_node=node))
             except (OutOfMemoryError, WorkerCrashedError):
                 self._scanned_nodes.discard(node)  # retry in the next scan; Ray's own retries would flood the log
             except RayError:
                 pass  # the node is gone, or lacks this package
-
-    def _drop_unschedulable(self) -> None:
-        for state in tuple(self._actors):
-            overdue = time.monotonic() - state.created_at > SCHEDULING_TIMEOUT_S
-            if state.pinned_node and not state.node and overdue and not state.is_scheduled:
-                reason = f"an agent's node does not have {self._config.requirement}"
-                self._on_actor_lost(state, "ray_books_nothing_there", reason)
 
     @property
     def _occupied_nodes(self) -> set[str]:
@@ -177,7 +164,8 @@ class AgentPool:
     def _resize(self) -> None:
         agents = {state.address: state for state in self._actors if state.node}
         stopping = [address for address, state in agents.items() if state.stopping]
-        plan = self._sizer.update(time.monotonic(), agents.keys(), stopping, self._fetch_report())
+        booked = {address: state.ranks for address, state in agents.items()}
+        plan = self._sizer.update(time.monotonic(), booked, stopping, self._poll_daemon())
         if plan.at_limit and not self._at_limit:
             log.warning("ray_node_limit", nodes=self._sizer.max_nodes, reason="no more nodes are booked for lost GPUs")
         self._at_limit = plan.at_limit
@@ -186,13 +174,16 @@ class AgentPool:
             state.stopping, state.pending_call = True, state.actor.stop.remote()
         self._scale_up(plan.book)
 
-    def _fetch_report(self) -> GroupReport | None:
+    def _poll_daemon(self) -> GroupReport | None:
+        """Pass the group's size to the sizer, and return the state of the nodes."""
         if self._config.runtime_dir is None:
             return None
         transport = httpx.HTTPTransport(uds=http_socket_path(self._config.runtime_dir), verify=False)
         try:
             with httpx.Client(transport=transport, timeout=REPORT_TIMEOUT_S, trust_env=False) as client:
-                health, automation = (client.get(f"http://daemon/{path}").json() for path in ("health", "automation"))
+                health = client.get("http://daemon/health").json()
+                self._sizer.resize(count_needed_ranks(health))  # also at startup, which may restore a larger target
+                automation = client.get("http://daemon/automation").json()
             return GroupReport.from_health(health, automation["enabled"])
         except (httpx.TransportError, ValueError, KeyError):
             return None  # the supervisor is starting or being replaced
@@ -203,31 +194,55 @@ class AgentPool:
         if self._scan_due or any(now - sent_at < SCHEDULING_TIMEOUT_S for _, sent_at in self._pending_scans.values()):
             return  # a scan may still find the missing agent
         self._backoff_until = {node: until for node, until in self._backoff_until.items() if until > now}
-        excluded = frozenset({*self._occupied_nodes, *self._backoff_until})
+        request = self._request_node() if nodes else None
         waiting = next((state for state in self._actors if not (state.node or state.pinned_node)), None)
-        if waiting is not None and (waiting.excluded_nodes != excluded or not nodes) and not waiting.is_scheduled:
+        if waiting is not None and waiting.request != request and not waiting.is_scheduled:
             self._kill_actor(waiting)  # the request is out of date
             waiting = None
-        if waiting is None and nodes > sum(state.node is None for state in self._actors):
-            self._actors.append(self._create_actor(excluded))
-        elif waiting is not None and not waiting.wait_logged and now - waiting.created_at > SCHEDULING_TIMEOUT_S:
-            waiting.wait_logged = True
-            log.info("ray_has_no_node", reason=f"waiting for another node with {self._config.requirement}")
+        if request is not None and waiting is None and nodes > sum(state.node is None for state in self._actors):
+            self._actors.append(self._create_actor(request))
+        if not nodes:
+            self._log_wait_at = None
+        elif self._log_wait_at is None:
+            self._log_wait_at = now + SCHEDULING_TIMEOUT_S
+        elif now > self._log_wait_at:
+            self._log_wait_at = math.inf
+            log.info("ray_has_no_node", reason=f"waiting for another node with {self._requirement}")
 
-    def _create_actor(
-        self, excluded_nodes: frozenset[str] = frozenset(), pinned_node: str | None = None
-    ) -> _ActorState:
+    def _request_node(self) -> NodeRequest | None:
+        config, variables, free = self._config, self._variables, count_free_units(self._config.resource)
+        free_ranks = {
+            info["NodeID"]: free.get(info["NodeID"], 0) // config.units_per_rank
+            for info in ray.nodes()
+            if info["Alive"] and variables.allows(info["NodeManagerAddress"])
+            if config.accelerator_type is None or f"accelerator_type:{config.accelerator_type}" in info["Resources"]
+        }
+        taken, only_listed = {*self._occupied_nodes, *self._backoff_until}, bool(variables.node_addresses)
+        return request_node(free_ranks, taken, config.ranks_per_node, fill=variables.fill, only_listed=only_listed)
+
+    @property
+    def _requirement(self) -> str:
+        config, variables = self._config, self._variables
+        units = config.units_per_rank * (1 if variables.fill else config.ranks_per_node)
+        accelerator = f" and accelerator type {config.accelerator_type}" if config.accelerator_type else ""
+        among = f", among {NODE_IPS}={','.join(sorted(variables.node_addresses))}" if variables.node_addresses else ""
+        return f"{units} free {config.resource}s{accelerator}{among}"
+
+    def _create_actor(self, request: NodeRequest | None, pinned_node: str = "") -> _ActorState:
+        """An actor that adopts an agent gets no GPUs from Ray's scheduler, but reserves the agent's own."""
         config = self._config
-        resources = {"num_cpus": 0, "num_gpus": 0, f"num_{config.resource.lower()}s": config.units_per_node}
-        actor_class = ray.remote(**resources)(AgentActor)
-        selector = {NODE_ID_LABEL: f"!in({','.join(sorted(excluded_nodes))})"}
+        if request is None:
+            options = resource_options(config.resource, 0) | {"scheduling_strategy": pin_to_node(pinned_node)}
+        else:
+            selector = f"{'!' if request.excluded else ''}in({','.join(sorted(request.nodes))})"
+            options = resource_options(config.resource, request.ranks * config.units_per_rank)
+            options |= {"accelerator_type": config.accelerator_type, "label_selector": {NODE_ID_LABEL: selector}}
+        actor_class = ray.remote(**options)(AgentActor)
         actor = actor_class.options(
             name=uuid.uuid4().hex,
-            accelerator_type=config.accelerator_type,
             lifetime="detached",  # the actors must outlive this process
-            **({"scheduling_strategy": _pin_to_node(pinned_node)} if pinned_node else {"label_selector": selector}),
-        ).remote(config.head_address, config.device, config.ranks_per_node, config.watchdog_flags)
-        return _ActorState(actor, actor.settle.remote(), time.monotonic(), excluded_nodes, pinned_node=pinned_node)
+        ).remote(config.head_address, config.device, config.watchdog_flags)
+        return _ActorState(actor, actor.settle.remote(), request, pinned_node=pinned_node or None)
 
     def _kill_actor(self, state: _ActorState) -> None:
         self._actors.remove(state)
@@ -239,12 +254,21 @@ class AgentPool:
             match ray.get(state.pending_call):
                 case ActorLocation(node) if any(other.node == node for other in self._actors):
                     return self._kill_actor(state)  # a pinned and an unpinned actor raced for this node
-                case ActorLocation(node, address, csr):
-                    state.node, state.address = node, address
+                case ActorLocation(units=0):
+                    return self._kill_actor(state)  # the agent that it was to adopt has exited
+                case ActorLocation(node, address, csr, units):
+                    state.node, state.address, state.ranks = node, address, units // self._config.units_per_rank
+                    self._log_wait_at = None
                     log.info("ray_agent", node=address, found=csr is None)
                     if csr is not None:
-                        state.pending_call = state.actor.start.remote(self._authority.sign(csr))
+                        certificates = self._authority.sign(csr)
+                        state.pending_call = state.actor.start.remote(certificates, state.ranks, self._variables.copied)
                         return
+                case AgentRunning(unreserved):
+                    if unreserved > state.unreserved:
+                        reason = self._describe_unreserved(unreserved)
+                        log.warning("ray_books_nothing_there", node=state.address, reason=reason)
+                    state.unreserved = unreserved
                 case AgentExit(0):
                     self._next_backoff_s.pop(state.node or "", None)
                     return self._on_actor_lost(state, "ray_agent_ended", "stopped on request")
@@ -275,11 +299,6 @@ class AgentPool:
 
 def _is_ready(ref: Any) -> bool:
     return bool(ray.wait([ref], timeout=0)[0])
-
-
-def _pin_to_node(node: str) -> NodeAffinitySchedulingStrategy:
-    """Use node affinity, which fails if the node is gone. A label selector would wait forever."""
-    return NodeAffinitySchedulingStrategy(node, soft=False)
 
 
 def _connect_raylet() -> socket.socket:

@@ -1,10 +1,10 @@
-"""Decides how many Ray nodes the daemon needs, and which one it gives back. It does no I/O."""
+"""Decides how many Ray nodes the daemon needs, where it looks for them, and which one it gives back. It does no I/O."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Set
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -29,7 +29,6 @@ class GroupReport:
     capacity: Mapping[str, int]  # the ranks that a node's usable GPUs can hold
     ranks: Mapping[str, int]  # the ranks that are assigned to a node
     may_move_ranks: bool  # all ranks serve, and automation is on
-    needed_ranks: int | None = None  # None unless the autoscaler decides the size
 
     @classmethod
     def from_health(cls, health: Mapping[str, Any], automation: bool) -> GroupReport | None:
@@ -37,11 +36,41 @@ class GroupReport:
         if health["status"] not in ("ok", "degraded", "unavailable"):
             return None
         ranks = Counter(gpu_node(rank["gpu"]) or HEAD_NODE for rank in health["ranks"] if rank["gpu"])
-        autoscale, needed = health.get("autoscale"), None
-        if autoscale and autoscale["mode"] == "on" and autoscale["enabled"]:
-            # Ranks keep their nodes until they have retired.
-            needed = max(autoscale["recommended_ranks"], health["data_parallel_size"]["target"], ranks.total())
-        return cls(health["capacity"], ranks, automation and health["status"] == "ok", needed)
+        return cls(health["capacity"], ranks, automation and health["status"] == "ok")
+
+
+def count_needed_ranks(health: Mapping[str, Any]) -> int:
+    """Return the size that the group has or is to reach, according to `/health`."""
+    placed = sum(bool(rank["gpu"]) for rank in health["ranks"])  # ranks keep their nodes until they have retired
+    autoscale = health.get("autoscale")
+    recommended = (
+        autoscale["recommended_ranks"] if autoscale and autoscale["mode"] == "on" and autoscale["enabled"] else 0
+    )
+    return int(max(health["data_parallel_size"]["target"], placed, recommended))
+
+
+@dataclass(frozen=True)
+class NodeRequest:
+    """What to ask of Ray: room for `ranks` on one of the `nodes`, or on any other node if they are `excluded`."""
+
+    ranks: int
+    nodes: frozenset[str]
+    excluded: bool
+
+
+def request_node(
+    free_ranks: Mapping[str, int], taken: Set[str], ranks_per_node: int, *, fill: bool, only_listed: bool
+) -> NodeRequest | None:
+    """Return the request for one more node, or None if no node could satisfy one.
+
+    `free_ranks` has the nodes that may be used. Unless `only_listed`, so may any that Ray's autoscaler adds. With
+    `fill`, the request shrinks to the most that any node has free.
+    """
+    candidates = {node: ranks for node, ranks in free_ranks.items() if node not in taken}
+    ranks = min(max(candidates.values(), default=0), ranks_per_node) if fill else 0
+    if only_listed:
+        return NodeRequest(ranks or ranks_per_node, frozenset(candidates), excluded=False) if candidates else None
+    return NodeRequest(ranks or ranks_per_node, frozenset(taken), excluded=True)
 
 
 @dataclass(frozen=True)
@@ -52,15 +81,14 @@ class PoolPlan:
 
 
 class PoolSizer:
-    """Keeps usable capacity for the autoscaler's size, or else for `max_ranks`, to which an operator may scale.
+    """Keeps usable capacity for the size that the group needs. `max_ranks` is only a limit.
 
     A node with a bad GPU is never released, because Ray would give that GPU to the next job, or back to this daemon.
     """
 
-    def __init__(self, max_ranks: int, local_ranks: int, ranks_per_node: int, initial_ranks: int | None = None) -> None:
-        """`initial_ranks` replaces `max_ranks` until the first report."""
+    def __init__(self, max_ranks: int, local_ranks: int, ranks_per_node: int, initial_ranks: int) -> None:
         self._max_ranks = max_ranks
-        self._needed_ranks = initial_ranks or max_ranks
+        self._needed_ranks = initial_ranks
         self._local_ranks = local_ranks
         self._ranks_per_node = ranks_per_node
         self.max_nodes = 2 * math.ceil(max_ranks / ranks_per_node)  # a fault of all nodes must not take the cluster
@@ -69,16 +97,17 @@ class PoolSizer:
         self._short_since = math.inf
         self._surplus_since: dict[str, float] = {}
 
+    def resize(self, ranks: int) -> None:
+        self._needed_ranks = min(ranks, self._max_ranks)
+
     def update(
-        self, now: float, agents: Collection[str], stopping: Collection[str], report: GroupReport | None
+        self, now: float, agents: Mapping[str, int], stopping: Collection[str], report: GroupReport | None
     ) -> PoolPlan:
-        """Return what to do now. `agents` are the nodes that the pool holds, including those that are `stopping`."""
+        """Return what to do now. `agents` has the ranks booked on each node, including those that are `stopping`."""
         self._update_capacity(now, agents, report)
-        if report is not None:
-            self._needed_ranks = min(report.needed_ranks or self._max_ranks, self._max_ranks)
         # Nodes outside the pool have agents that were started by hand, or have lost their actor.
         others = {node: ranks for node, ranks in self._capacity.items() if node not in agents}
-        staying = dict.fromkeys(set(agents) - set(stopping), self._ranks_per_node)
+        staying = {node: ranks for node, ranks in agents.items() if node not in stopping}
         nominal = others | staying | {HEAD_NODE: self._local_ranks}
         usable = {node: self._capacity.get(node, ranks) for node, ranks in nominal.items()}
 
@@ -88,12 +117,12 @@ class PoolSizer:
             self._surplus_since = {}
             counted = usable if now - self._short_since >= REPLACE_AFTER_S else nominal
             needed = max(0, math.ceil((self._needed_ranks - sum(counted.values())) / self._ranks_per_node))
-            allowed = max(0, self.max_nodes - len(agents))
+            allowed = max(0, self.max_nodes - sum(agents.values()) // self._ranks_per_node)
             return PoolPlan(book=min(needed, allowed), at_limit=needed > allowed)
         if report is None or stopping or not self._capacity.keys() >= set(agents):
             self._surplus_since = {}
             return PoolPlan()
-        healthy = (node for node in agents if self._ranks_per_node <= usable[node] <= surplus)
+        healthy = (node for node, booked in agents.items() if booked <= usable[node] <= surplus)
         spare = [node for node in healthy if report.may_move_ranks or not report.ranks.get(node)]
         self._surplus_since = {node: self._surplus_since.get(node, now) for node in spare}
         choice = min(spare, key=lambda node: (report.ranks.get(node, 0), node), default=None)

@@ -1,18 +1,21 @@
 """`serve --agents ray` on a real Ray cluster."""
 
 import contextlib
+import json
 import os
 import secrets
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from bench.lib.process_stats import descendants
 from bench.lib.worker_nodes import WorkerNode
+from elastic_daemon.cluster.ray.agent_dir import AgentDir
 from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 from tests.e2e.service_manager import wait_until
 from tests.support import proc
@@ -43,10 +46,10 @@ class RayCluster:
         # Without this file, the head queries cloud metadata services even when usage statistics are disabled.
         (directory / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
 
-    def start_head(self) -> None:
+    def start_head(self, gpus: int = 0) -> None:
         where = f"--node-ip-address {self.other.head_address} --port {RAY_PORT} --temp-dir {self._directory}"
         with self._directory.with_suffix(".log").open("a") as log:
-            command = self._command(f"--head --include-dashboard false {where}")
+            command = self._command(f"--head --include-dashboard false --num-gpus {gpus} {where}")
             self._head = subprocess.Popen(
                 command,
                 stdout=log,
@@ -133,6 +136,156 @@ def test_agents_start_through_ray_and_survive_without_it(ray: RayCluster, socket
         assert_correct_output(cluster)
         assert [row["pids"] for row in cluster.health()["ranks"]] == pids
     wait_until(lambda: ray.free_cpus() == 4, 30, "Ray's resources are released")
+
+
+JOB = """
+import json, sys, ray
+from elastic_daemon.cluster.ray.actor import AgentActor
+from elastic_daemon.cluster.ray.agent_dir import AgentDir
+from elastic_daemon.settings.schema import Device
+
+answers, sys.stdout = sys.stdout, sys.stderr  # Ray prints there too
+ray.init(logging_level="error", log_to_driver=False)
+held, kept = {}, []
+
+@ray.remote(num_gpus=1, num_cpus=0)
+class Worker:
+    def gpu(self):
+        return int(ray.get_gpu_ids()[0])
+
+def free():
+    return int(ray.available_resources().get("GPU", 0))
+
+def take(count):
+    workers = [Worker.remote() for _ in range(count)]
+    held.update({ray.get(worker.gpu.remote()): worker for worker in workers})
+    return sorted(held)
+
+def release(*gpus):
+    for gpu in gpus:
+        ray.kill(held.pop(gpu))
+
+def adopt(head):
+    kept.append(ray.remote(num_cpus=0)(AgentActor).remote(head, Device.CUDA, ()))
+
+def unreserved():
+    return ray.get(kept[0].look.remote()).unreserved
+
+for line in sys.stdin:
+    print(json.dumps(eval(line)), file=answers, flush=True)
+"""
+
+HEAD = """
+import os, sys
+from elastic_daemon.cli import main
+from elastic_daemon.cli.commands import serve
+from elastic_daemon.cluster.ray.sidecar import make_ray_sidecar
+
+def start_only_the_pool(settings, _):
+    make_ray_sidecar(settings).start()
+    print(os.environ["CUDA_VISIBLE_DEVICES"], flush=True)
+    sys.stdin.read()
+    os._exit(0)
+
+serve.create_master = start_only_the_pool
+sys.exit(main())
+"""
+"""`serve` up to the point at which it needs real GPUs."""
+
+
+@pytest.fixture
+def other_job(ray: RayCluster) -> Iterator[Callable[[str], Any]]:
+    """Evaluates a call in another job, on a node to which Ray ascribes four GPUs."""
+    ray.start_head(gpus=4)
+    wait_until(ray.is_up, 120, "Ray is up")
+    with subprocess.Popen((sys.executable, "-c", JOB), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as job:
+
+        def call(expression: str) -> Any:
+            print(expression, file=job.stdin, flush=True)
+            return json.loads(job.stdout.readline())
+
+        yield call
+
+
+def find_actors(name: str) -> set[int]:
+    return {pid for pid in descendants(os.getpid()) if proc.read(pid, "cmdline").startswith(f"ray::{name}")}
+
+
+@pytest.mark.slow
+def test_head_node_shares_its_gpus_with_another_job(other_job: Callable[[str], Any], socket_dir: Path) -> None:
+    assert other_job("take(3)") == [0, 1, 2]
+    other_job("release(1)")
+    wait_until(lambda: other_job("free()") == 2, 30, "the other job has GPUs 0 and 2")
+    flags = ("serve", "--device", "cuda", "-dp", "2", "-dpb", "ray", "--elastic-ep-max-dp-size", "32")
+    flags += "--state-dir", str(socket_dir / "state"), "--runtime-dir", str(socket_dir / "run")
+    command = (sys.executable, "-c", HEAD, *flags)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as head:
+        assert head.stdout.readline() == "1,3\n"
+        other_job("release(0, 2)")
+
+        # Whichever actor Ray kills, the same GPUs are reserved again, although others are free and come first.
+        for victim in ("GpuHolder", "HeadActor"):
+            wait_until(lambda: other_job("free()") == 2, 60, "only the head node's GPUs are reserved")
+            before = find_actors("GpuHolder")
+            os.kill(min(find_actors(victim)), signal.SIGKILL)
+            wait_until(
+                lambda before=before: (
+                    len(now := find_actors("GpuHolder")) == 2 and now != before and other_job("free()") == 2
+                ),
+                90,
+                "the GPUs are reserved again",
+            )
+        assert other_job("take(2)") == [0, 2]
+    wait_until(lambda: other_job("free()") == 2, 30, "the head node's GPUs are released")
+
+    limited = {**os.environ, "CUDA_VISIBLE_DEVICES": "2,3"}
+    assert subprocess.run(command, env=limited, input="", stdout=subprocess.PIPE, text=True, check=True).stdout == "3\n"
+
+
+@pytest.mark.slow
+def test_new_actor_reserves_the_gpus_that_its_agent_uses(other_job: Callable[[str], Any]) -> None:
+    head = f"10.0.0.1:{os.getpid()}"
+    agent_dir = AgentDir.for_head(head)
+    agent_dir.set_units(("1", "3"))
+    with subprocess.Popen((sys.executable, "-m", MONITOR, str(agent_dir.path), "cat"), stdin=subprocess.PIPE) as agent:
+        assert agent.wait(30) == 0
+        assert other_job("take(2)") == [0, 1]
+        other_job(f"adopt({head!r})")
+        wait_until(lambda: other_job("unreserved()") == 1, 60, "GPU 1 is reported as taken")
+        other_job("release(0, 1)")
+        wait_until(lambda: other_job("unreserved()") == 0, 60, "GPU 1 is reserved")
+        assert other_job("take(2)") == [0, 2]
+    wait_until(lambda: other_job("free()") == 2, 30, "the agent's GPUs are released")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.slow
+def test_scale_up_books_what_is_free_on_a_listed_node(ray: RayCluster, socket_dir: Path) -> None:
+    flags = ("--data-parallel-size", "2", "-dpb", "ray", "--elastic-ep-max-dp-size", "32", "--ranks-per-host", "4")
+    with WorkerNode("c", 3, socket_dir / "hosts.pem", socket_dir, ranks=2) as listed:
+        ray.start_head()
+        ray.start_node(ray.other)
+        ray.start_node(listed)
+        wait_until(lambda: ray.is_up() and ray.free_cpus() == 6, 120, "all nodes have joined Ray")
+        env = {
+            "VLLM_RAY_DP_PLACEMENT_NODE_IPS": listed.address,
+            "VLLM_RAY_DP_PACK_STRATEGY": "fill",
+            "VLLM_RAY_EXTRA_ENV_VARS_TO_COPY": "SITE_NAME",
+            "SITE_NAME": "east",
+        }
+        flags += "--state-dir", str(socket_dir / "state")
+        with Cluster(socket_dir / "run", *flags, env=env) as cluster:
+            assert ray.free_cpus() == 4, "nothing is booked for the maximum"
+            with cluster.control_client() as client:
+                client.post("/scale_elastic_ep", json={"new_data_parallel_size": 3}, timeout=300).raise_for_status()
+            assert [row["host"] for row in cluster.wait_until_ok(180)["ranks"]] == ["localhost"] * 2 + [listed.address]
+            assert ray.free_cpus() == 2
+            [monitor] = [pid for pid in descendants(os.getpid()) if MONITOR in proc.read(pid, "cmdline")]
+            assert "SITE_NAME=east" in proc.read(monitor, "environ").split("\0")
+            assert_correct_output(cluster)
+        wait_until(lambda: ray.free_cpus() == 6, 60, "Ray's resources are released")
+        with Cluster(socket_dir / "run", *flags, env=env) as cluster:
+            assert cluster.active() == [0, 1, 2], "a restart books nodes for the stored target"
 
 
 def simulate(node: WorkerNode, *fault: str) -> None:

@@ -214,11 +214,14 @@ GPUSTACK = "--data-parallel-backend ray -dp 2 --data-parallel-size-local 1 --ena
     ("line", "node", "expected"),
     [
         (GPUSTACK, None, (None, None, None, None)),
-        (GPUSTACK, RayNode("10.0.0.9", 4), ("ray", "10.0.0.1", 1, 1)),
-        ("-dpb ray -dp 16", RayNode("10.0.0.9", 8), ("ray", "10.0.0.9", 8, 8)),
-        ("-dpb ray -dp 4 -dpl 4 --elastic-ep-max-dp-size 6", RayNode("10.0.0.9", 6), ("ray", "10.0.0.9", 6, 6)),
-        ("-dpb ray -dp 2", RayNode("10.0.0.9", 0), ("ray", "10.0.0.9", 0, 1)),
-        ("-dpb ray -dp 8 --ranks-per-host 4", RayNode("10.0.0.9", 0), ("ray", "10.0.0.9", 0, 4)),
+        (GPUSTACK, RayNode("10.0.0.9", 4, 2, 2), ("ray", "10.0.0.1", 1, 1)),
+        ("-dpb ray -dp 16", RayNode("10.0.0.9", 8, 8, 8), ("ray", "10.0.0.9", 8, 8)),
+        ("-dpb ray -dp 16", RayNode("10.0.0.9", 3, 8, 8), ("ray", "10.0.0.9", 3, 8)),
+        ("-dpb ray -dp 4", RayNode("10.0.0.9", 8, 4, 4), ("ray", "10.0.0.9", 8, 4)),
+        ("-dpb ray -dp 16", RayNode("10.0.0.9", 0, 0, 8), ("ray", "10.0.0.9", 0, 8)),
+        ("-dpb ray -dp 4 -dpl 4 --elastic-ep-max-dp-size 6", RayNode("10.0.0.9", 6, 6, 6), ("ray", "10.0.0.9", 6, 6)),
+        ("-dpb ray -dp 2", RayNode("10.0.0.9", 0, 0, 0), ("ray", "10.0.0.9", 0, 1)),
+        ("-dpb ray -dp 8 --ranks-per-host 4", RayNode("10.0.0.9", 0, 0, 0), ("ray", "10.0.0.9", 0, 4)),
     ],
 )
 def test_ray_backend_uses_the_cluster_if_there_is_one(serve, monkeypatch, line, node, expected):
@@ -229,6 +232,30 @@ def test_ray_backend_uses_the_cluster_if_there_is_one(serve, monkeypatch, line, 
     assert not {"ray", "-dpl", "--data-parallel-size-local"} & set(settings.vllm_flags)
     if node is not None:
         CertificateAuthority(settings.hosts_key)  # raises unless the key can sign the agents' certificates
+
+
+@pytest.mark.parametrize(("strategy", "per_node"), [("strict", 2), ("fill", 8)])
+def test_ray_pack_strategy_sizes_the_other_nodes(serve, monkeypatch, strategy, per_node):
+    monkeypatch.setattr(serve_or_config, "find_ray_node", lambda *_: RayNode("10.0.0.9", 4, 4, 8))
+    settings = serve("-dpb ray -dp 16 -dpl 2", VLLM_RAY_DP_PACK_STRATEGY=strategy).load().settings
+    assert (settings.local_ranks, settings.ranks_per_host) == (2, per_node)
+
+
+@pytest.mark.parametrize("line", ["-dpb ray", "--agents ray --local-ranks 2 --hosts-listen 10.0.0.1:7 --hosts-key k"])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("VLLM_RAY_DP_PACK_STRATEGY", "span"),
+        ("VLLM_RAY_DP_PACK_STRATEGY", "pack"),
+        ("VLLM_RAY_PER_WORKER_GPUS", "0.5"),
+        ("VLLM_RAY_BUNDLE_INDICES", "0"),
+    ],
+)
+def test_unsupported_ray_variable_is_refused_by_name(clean_environment, capsys, line, name, value):
+    clean_environment.setattr(serve_or_config, "find_ray_node", lambda *_: None)
+    clean_environment.setenv(name, value)
+    assert run("config", *line.split()) == 2
+    assert f"{name}={value}" in capsys.readouterr().err
 
 
 def test_unreachable_ray_address_is_a_failed_start(clean_environment):

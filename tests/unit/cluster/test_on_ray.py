@@ -19,12 +19,10 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.cluster.certificates import CertificateAuthority, create_key_and_csr
-from elastic_daemon.cluster.ray import agent_monitor, sidecar
+from elastic_daemon.cluster.ray import sidecar
 from elastic_daemon.cluster.ray.agent_dir import AgentDir, ProcessId, has_agent
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.head.master.startup import create_master
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.wire.tls import load_client_context, load_server_context
 from tests.e2e.service_manager import wait_until
 from tests.support.certificates import make_hosts_key, write_ca_signed
@@ -83,17 +81,14 @@ def test_key_that_cannot_sign_is_refused_with_a_fix(tmp_path: Path) -> None:
         CertificateAuthority(path)
 
 
-def test_missing_ray_names_the_extra_to_install(key: Path, socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_ray_names_the_extra_to_install(key: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(name: str) -> None:
         raise PackageNotFoundError(name)
 
     monkeypatch.setattr(sidecar, "distribution", missing)
-    flags = {"hosts_listen": "127.0.0.1:0", "local_ranks": 2, "hosts_key": str(key), "agents": "ray", "port": 0}
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        flags["hosts_listen"] = f"127.0.0.1:{free.getsockname()[1]}"
-    settings = SettingsSources({**flags, "runtime_dir": str(socket_dir / "run")}, environ={}).load().settings
+    settings = Settings(hosts_listen=HEAD, local_ranks=2, hosts_key=key, agents="ray")
     with pytest.raises(ConfigError, match=r"elastic-ep-daemon\[ray\]"):
-        create_master(settings, lambda _: 0)
+        sidecar.reserve_head_gpus(settings)
 
 
 @pytest.fixture
@@ -143,7 +138,7 @@ def test_agent_gets_one_stop_signal(tmp_path: Path) -> None:
             assert agent.stdout.readline() == signaled
 
 
-@pytest.mark.parametrize(("device", "units"), [("cpu", 4), ("cuda", 8)])
+@pytest.mark.parametrize(("device", "units"), [("cpu", 1), ("cuda", 2)])
 def test_head_without_ranks_configures_the_pool(key: Path, device: str, units: int) -> None:
     settings = Settings(
         hosts_listen=HEAD,
@@ -159,7 +154,7 @@ def test_head_without_ranks_configures_the_pool(key: Path, device: str, units: i
     config = sidecar.AgentPoolConfig.model_validate_json(
         sidecar.AgentPoolConfig.from_settings(settings).model_dump_json()
     )
-    assert (config.local_ranks, config.max_ranks, config.units_per_node) == (0, 8, units)
+    assert (config.local_ranks, config.max_ranks, config.units_per_rank) == (0, 8, units)
     assert config.accelerator_type == "H100"
 
 
@@ -197,14 +192,6 @@ def test_only_one_monitor_runs_and_it_records_the_exit_status(
     while agent_dir.is_locked and time.monotonic() < deadline:
         time.sleep(0.05)
     assert agent_dir.exit_status == 2
-
-
-def test_agent_does_not_inherit_rays_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAY_AUTH_TOKEN", "secret")
-    monkeypatch.setenv("OMP_NUM_THREADS", "8")
-    assert agent_monitor.run_agent(("sh", "-c", f"env > {tmp_path}/env"), AgentDir(tmp_path)) == 0
-    names = {line.partition("=")[0] for line in (tmp_path / "env").read_text().splitlines()}
-    assert "PATH" in names and not names & {"RAY_AUTH_TOKEN", "OMP_NUM_THREADS"}
 
 
 def test_directory_accessible_to_others_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

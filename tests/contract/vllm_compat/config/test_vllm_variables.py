@@ -31,8 +31,8 @@ REPLACED = (
     "entrypoints/generate/api_router.py",
 )
 """vLLM's server setup, which the daemon replaces."""
-GROUP_PREFIXES = ("VLLM_DP_", "VLLM_ELASTIC_EP_", "VLLM_ENGINE_READY_", "VLLM_EXECUTE_MODEL_")
-"""Prefixes of the variables for engine group membership and timeouts."""
+GROUP_PREFIXES = ("VLLM_DP_", "VLLM_ELASTIC_EP_", "VLLM_ENGINE_READY_", "VLLM_EXECUTE_MODEL_", "VLLM_RAY_")
+"""Prefixes of the variables for engine group membership, placement and timeouts."""
 
 
 def variables_read_in(path: Path) -> Iterator[str]:
