@@ -13,7 +13,7 @@ It writes JSON lines whose `t` is one of:
     event       {gpu, signal, data, at}: `at` is in CLOCK_MONOTONIC seconds
     broken      {error}: waiting for events failed, and NVML will be reinitialized
     count       {count}: the number of GPUs that `list` is going to report
-    listed      {index, uuid, slot} or {index, error}: one of those GPUs
+    listed      {index, uuid, slot, busy} or {index, error}: one of those GPUs
     failed      {error}: NVML does not work at all, and the child exits with status 3
 
 It reads one command per line, with GPU lists in the format of enumeration.py:
@@ -56,6 +56,7 @@ EVENT_WAIT_MS = 500
 MAX_EVENTS_PER_POLL = 1000  # so that a flood of events cannot starve polling
 SLOW_REPORT_THRESHOLD_S = 0.1  # slower readings are listed under `slow`
 REINIT_AFTER_ERRORS_S = 2.0  # a GPU that returns only errors for this long is reopened
+MAX_IDLE_MEMORY_FRACTION = 0.05  # the driver's own memory counts as used
 
 
 def send_message(kind: str, **fields: Any) -> None:
@@ -296,7 +297,18 @@ def _report_gpu(index: int) -> None:
         uuid = to_str(nv.nvmlDeviceGetUUID(handle))
     except nv.NVMLError as error:
         return send_message("listed", index=index, error=str(error))
-    send_message("listed", index=index, uuid=uuid, slot=get_pci_bus_id(handle))
+    send_message("listed", index=index, uuid=uuid, slot=get_pci_bus_id(handle), busy=_is_busy(handle))
+
+
+def _is_busy(handle: Any) -> bool:
+    """Return whether another job uses the GPU. A container may not see that job's processes, but sees its memory."""
+    with contextlib.suppress(nv.NVMLError):
+        memory = nv.nvmlDeviceGetMemoryInfo(handle)
+        if memory.used > MAX_IDLE_MEMORY_FRACTION * memory.total:
+            return True
+    with contextlib.suppress(nv.NVMLError):
+        return bool(nv.nvmlDeviceGetComputeRunningProcesses_v3(handle))
+    return False
 
 
 def main() -> None:

@@ -111,6 +111,10 @@ class Simulator:
         """Change the total memory until the GPU is healed."""
         self._set_fields(gpu, memory_total=memory_bytes)
 
+    def allocate(self, gpu: int | str, memory_bytes: int) -> None:
+        """Report this much memory as used until the GPU is healed, as for a job in another container."""
+        self._set_fields(gpu, memory_used=memory_bytes)
+
     def lose(self, gpu: int | str, *, event: bool = False, listed: bool = False) -> None:
         """Drop the GPU off the bus: its calls return GPU_IS_LOST, and the next `nvmlInit` does not count it.
 

@@ -42,6 +42,12 @@ def gpu_uuid(gpu: str) -> str:
     return gpu.partition(NODE_SEPARATOR)[0]
 
 
+def count_ranks(gpus: int, ranks_per_gpu: int, shards: int, limit: int | None) -> int:
+    """Return how many ranks a node can run."""
+    fitting = gpus * ranks_per_gpu // shards
+    return fitting if limit is None else min(fitting, limit)
+
+
 @dataclass(frozen=True)
 class _GpuHealth:
     healthy_since: float | None  # None if it is unhealthy
@@ -66,6 +72,7 @@ class GpuPool:
         barred: Mapping[str, str] | None = None,
         shards: int = 1,
         tp_sizes: tuple[int, ...] = (),
+        rank_limits: Mapping[str, int | None] | None = None,
     ) -> None:
         """Create a pool from the GPUs listed at startup.
 
@@ -75,7 +82,9 @@ class GpuPool:
             barred: The GPUs that were barred before the daemon started, with the reasons.
             shards: The TP size.
             tp_sizes: The TP sizes that a single-rank deployment can use, largest first.
+            rank_limits: The most ranks that each node may run. Its other GPUs only replace failed ones.
         """
+        self._rank_limits = dict(rank_limits or {})
         self.is_known = uuids is not None
         self.barred = dict(barred or {})  # with the reasons; may include missing GPUs
         self._default_gpus = tuple(uuids or ())
@@ -116,6 +125,9 @@ class GpuPool:
             self._assignments[rank] = uuids
             for uuid in uuids:
                 self._gpus.setdefault(uuid, _NOT_REPORTED)
+
+    def set_worker_limits(self, limits: Iterable[tuple[str, int | None]]) -> None:
+        self._rank_limits = {HEAD_NODE: self._rank_limits.get(HEAD_NODE), **dict(limits)}
 
     def set_probation(self, probation_s: float) -> None:
         self._probation_s = probation_s
@@ -322,7 +334,14 @@ class GpuPool:
         free_by_node: Counter[str] = Counter()
         for uuid in self._gpus:
             free_by_node[gpu_node(uuid)] += max(0, self._ranks_per_gpu - used[uuid]) if uuid in uuids else 0
-        return {node: free // self._shards for node, free in free_by_node.items()}
+        displaced = (rank for rank, own in self._assignments.items() if not all(uuid in uuids for uuid in own))
+        room = self._room_by_node({*ignored_ranks, *displaced})
+        return {node: min(free // self._shards, room.get(node, free)) for node, free in free_by_node.items()}
+
+    def _room_by_node(self, ignored_ranks: Collection[int]) -> dict[str, int]:
+        """Return how many more ranks each node with a limit may run."""
+        ranks = Counter(node_of(uuids) for rank, uuids in self._assignments.items() if rank not in ignored_ranks)
+        return {node: max(0, limit - ranks[node]) for node, limit in self._rank_limits.items() if limit is not None}
 
     def describe_lost(self, serving: Iterable[int]) -> dict[str, str]:
         """Return why each barred, unfit or missing GPU is out of service, and what brings it back."""
@@ -376,9 +395,10 @@ class GpuPool:
         preferred = sorted(known, key=lambda uuid: (turns.get(uuid, 0), uuid in self.suspects, uuid in avoided))
         used = self._process_counts({rank})
         free = {uuid: n for uuid in preferred if uuid in candidates and (n := self._ranks_per_gpu - used[uuid]) > 0}
+        room = self._room_by_node({rank})
         for node in dict.fromkeys(map(gpu_node, free)):
             available = [uuid for uuid in free if gpu_node(uuid) == node for _ in range(free[uuid])]
-            if len(available) >= count:
+            if len(available) >= count and room.get(node) != 0:
                 return tuple(available[:count])
         return ()
 

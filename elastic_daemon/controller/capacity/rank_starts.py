@@ -361,6 +361,7 @@ class CapacityManager:
         return core.now + core.policy.start_backoff(crashes, in_regroup=True)
 
     def on_gpus_seen(self, event: p.GpusSeen) -> None:
+        self.gpus.set_worker_limits(event.rank_limits)
         self.gpus.update(event.gpus, self._core.now)
         if self.gpus.follow_corrupt_gpus({gpu.uuid for gpu in event.gpus}):
             self._core.emit(p.StoreBarred(dict(self.gpus.barred)))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.capacity.gpu_pool import gpu_name
+from elastic_daemon.controller.capacity.gpu_pool import count_ranks, gpu_name
 from elastic_daemon.controller.nodes.head_failover import (
     HEAD_CHECK_INTERVAL_S,
     Adoption,
@@ -49,7 +49,7 @@ class JoinRequirements:
     max_ranks_per_node: int | None = None
 
     def rank_capacity(self, node: NodeRecord) -> int:
-        return len(node.gpus or ()) * self.ranks_per_gpu // self.model.tp_size
+        return count_ranks(len(node.gpus or ()), self.ranks_per_gpu, self.model.tp_size, node.application.rank_limit)
 
 
 @dataclass(frozen=True)

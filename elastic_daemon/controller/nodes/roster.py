@@ -44,6 +44,7 @@ class Application:
     ranks: RankPids = field(default_factory=dict)
     state: ReplicatedState | None = None
     is_cut_off: bool = False  # messages between its ranks and the front end were lost
+    rank_limit: int | None = None  # its other GPUs are spares
 
 
 @dataclass
@@ -145,6 +146,11 @@ class Roster:
         return tuple(gpu.uuid for node in self.workers if node.has_joined for gpu in node.gpus or ())
 
     @property
+    def worker_rank_limits(self) -> dict[str, int]:
+        limits = ((node.name, node.application.rank_limit) for node in self.workers if node.has_joined)
+        return {name: limit for name, limit in limits if limit is not None}
+
+    @property
     def pids(self) -> RankPids:
         return {identity: pids for node in self.nodes.values() for identity, pids in node.ranks.items()}
 
@@ -195,7 +201,8 @@ class Roster:
     def _list_gpus(self) -> p.GpusSeen | None:
         if self.nodes[HEAD_NODE].gpus is None:  # the controller would take a partial list for lost GPUs
             return None
-        return p.GpusSeen(tuple(gpu for node in self.nodes.values() if node.has_joined for gpu in node.gpus or ()))
+        gpus = tuple(gpu for node in self.nodes.values() if node.has_joined for gpu in node.gpus or ())
+        return p.GpusSeen(gpus, tuple(self.worker_rank_limits.items()))
 
     def on_leaving(self, name: str, within_s: float) -> None:
         self.nodes[name].is_leaving = True

@@ -34,7 +34,7 @@ from elastic_daemon.head.supervisor.control_loop import ControlLoop
 from elastic_daemon.head.supervisor.links.agents import AgentLinks
 from elastic_daemon.head.supervisor.links.frontend import FrontendLink
 from elastic_daemon.head.supervisor.start_policy import make_configure_request
-from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings
+from elastic_daemon.settings.schema import AutoscaleMode, Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.agent_messages import ClientPolicy, JoinConfig
@@ -234,7 +234,7 @@ def make_join_terms(settings: Settings, model: ModelInfo) -> tuple[JoinRequireme
         get_daemon_id(),
         digest_config(configure, "" if model.commit else model.identity.files, *code),
         model,
-        ranks_per_gpu=settings.ranks_per_gpu if settings.device is Device.CUDA else 1,  # agents simulate one per rank
+        ranks_per_gpu=settings.ranks_per_gpu,
         max_ranks_per_node=settings.losses_at_min_ranks // settings.survive_hosts if settings.survive_hosts else None,
     )
     return requirements, JoinConfig(requirements.daemon_id, configure, head_timeout_s=settings.head_timeout)

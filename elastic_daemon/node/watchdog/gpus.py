@@ -15,8 +15,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import structlog
+
+from elastic_daemon.controller.capacity.gpu_pool import count_ranks
 from elastic_daemon.errors import StartError
 from watchdog.simulator import SimulatorError, build_libraries, create
+
+log = structlog.get_logger(__name__)
 
 VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 UUID_PREFIXES = ("GPU-", "MIG-")
@@ -35,6 +40,7 @@ class ListedGpu:
     index: int
     uuid: str | None = None  # None if the GPU could not be read
     slot: str | None = None  # its PCI address
+    is_busy: bool = False  # another job uses it
 
 
 class GpuListing:
@@ -59,7 +65,7 @@ class GpuListing:
             self._errors[int(record["index"])] = str(record["error"])
         else:
             index = int(record["index"])
-            self._gpus[index] = ListedGpu(index, str(record["uuid"]), record["slot"])
+            self._gpus[index] = ListedGpu(index, str(record["uuid"]), record["slot"], bool(record.get("busy")))
 
     @property
     def any_readable(self) -> bool:
@@ -170,6 +176,14 @@ class GpuAllowList:
                 break
             selected += [gpu for gpu in matches if gpu not in selected]
         return selected
+
+
+def count_node_ranks(gpus: int, ranks_per_gpu: int, tp_size: int, wanted: int | None) -> int:
+    """Return how many ranks this node runs at most. Too few GPUs only warn, as a failed one must not stop the rest."""
+    ranks = count_ranks(gpus, ranks_per_gpu, tp_size, wanted)
+    if ranks < (wanted or 0):
+        log.warning("gpus_missing", reason=f"this node should run {wanted} ranks, but has GPUs for {ranks}")
+    return ranks
 
 
 def create_simulated_gpus(runtime_dir: Path, processes: int, per_gpu: int, spares: int) -> tuple[str, ...]:

@@ -37,6 +37,7 @@ class GpuRecords:
     initial: tuple[str, ...] | None = None  # in device order, spares last; None if unknown
     released: dict[str, float] = field(default_factory=dict)  # wall-clock time of each GPU's last release
     slots: dict[str, str] = field(default_factory=dict)  # PCI addresses, which a hung GPU does not reveal
+    busy: frozenset[str] = frozenset()  # another job used them at startup, so they come last in every list
 
 
 class WatchdogHandler:
@@ -63,7 +64,9 @@ class WatchdogHandler:
         self._record_slots(listing.gpus)
         if listing.unreadable:
             self._events.record("gpus_unread", {"gpus": listing.unreadable})
-        self.gpus.initial = self.gpus.allowed.initialize(listing.gpus)
+        self.gpus.busy = busy = frozenset(gpu.uuid for gpu in listing.gpus if gpu.uuid and gpu.is_busy)
+        allowed = self.gpus.allowed.initialize(listing.gpus)
+        self.gpus.initial = allowed and tuple(sorted(allowed, key=busy.__contains__))
 
     def accept_lists(self) -> None:
         """Call this once startup has looked for the GPUs. An external watchdog may be running long before."""
@@ -134,5 +137,5 @@ class WatchdogHandler:
         for gpu in listed:
             if gpu.uuid not in allowed and self.gpus.allowed.record_foreign(gpu):
                 self._events.record("gpu_not_ours", {"gpu": gpu.uuid, "slot": gpu.slot})
-        own = (gpu for gpu in body.gpus if gpu.uuid in allowed)
+        own = sorted((gpu for gpu in body.gpus if gpu.uuid in allowed), key=lambda gpu: gpu.uuid in self.gpus.busy)
         return tuple(p.GpuSeen(g.uuid, g.fit, g.reason, g.slot, g.serial, g.verdict) for g in own)

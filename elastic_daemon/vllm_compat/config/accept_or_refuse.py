@@ -10,7 +10,7 @@ import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
      A reload repeats both: `head/supervisor/reload.py`.
 2. The master process and the supervisor check what they need to run.
    - Ray, addresses and the hosts key: `head/master/startup.py` calls `cluster/ray/`, `api/listeners.py`, `wire/tls.py`
-     and `node/network.py`.
+     and `node/interfaces.py`.
    - The keep-alive timeout: `api/limits.py`. Access to Kubernetes: `cluster/kubernetes/`.
 3. The zygote imports vLLM (`node/zygote/imports.py`), and runs `build_deployment` below.
    - The platform: `_check_platform`, with `vllm_compat/versions.py`.

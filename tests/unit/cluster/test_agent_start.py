@@ -41,12 +41,7 @@ def on_eight_gpus(ranks, monkeypatch, tmp_path, visible=None):
     monkeypatch.setattr(agent, "ZygoteProcess", Mock())
     runtime = Mock(path=tmp_path, stable_path=tmp_path, kv_pool_dir=tmp_path / "kv-pool")
     connections = Mock(cut_off={}), Mock(cut_off={}), Mock()
-    return agent.Agent(agent.AgentConfig("b", "0.1.0", Device.CUDA, ranks, "lo"), runtime, *connections)
-
-
-async def gpus_for(ranks, monkeypatch, tmp_path):
-    await (worker := on_eight_gpus(ranks, monkeypatch, tmp_path))._find_gpus()
-    return worker._node.gpus
+    return agent.Agent(agent.AgentConfig("b", "0.1.0", Device.CUDA, ranks), runtime, *connections)
 
 
 async def test_watchdog_bindings_have_the_gpu_slots(monkeypatch, tmp_path):
@@ -57,11 +52,18 @@ async def test_watchdog_bindings_have_the_gpu_slots(monkeypatch, tmp_path):
     assert row["gpus"] == [{"gpu": "GPU-4", "slot": "slot-4"}, {"gpu": "GPU-5", "slot": "slot-5"}]
 
 
-@pytest.mark.parametrize(("ranks", "expected"), [(8, ["gpus_missing"]), (7, []), (None, [])])
-async def test_agent_joins_with_the_readable_gpus(monkeypatch, tmp_path, ranks, expected):
+@pytest.mark.parametrize(
+    ("ranks", "runs", "expected"), [(8, 7, ["gpus_missing"]), (7, 7, []), (None, 7, []), (4, 4, [])]
+)
+async def test_agent_joins_with_the_readable_gpus(monkeypatch, tmp_path, ranks, runs, expected):
+    worker = on_eight_gpus(ranks, monkeypatch, tmp_path)
+    worker._node.configure, worker._node.size_kv_pool = AsyncMock(return_value=Mock(tp_size=1)), AsyncMock()
     with capture_logs() as logs:
-        assert len(await gpus_for(ranks, monkeypatch, tmp_path)) == 7
+        await worker._find_gpus()
+        ready = await worker._configure(Mock(ranks_per_gpu=1, max_ranks=16))
     assert [entry["event"] for entry in logs] == ["gpus_unread", *expected]
+    assert (len(ready.gpus), worker._make_hello().rank_limit) == (7, ranks)
+    worker._node.size_kv_pool.assert_called_once_with(runs)
 
 
 async def test_agent_joins_with_the_visible_gpus(monkeypatch, tmp_path):
@@ -69,14 +71,9 @@ async def test_agent_joins_with_the_visible_gpus(monkeypatch, tmp_path):
     assert worker._make_hello().gpus == ("GPU-2", "GPU-0")
 
 
-async def test_more_gpus_than_ranks_is_refused(monkeypatch, tmp_path):
-    with pytest.raises(ConfigError, match=rf"--ranks 6\b.*\b7 GPUs.*{VISIBLE_DEVICES_ENV}"):
-        await gpus_for(6, monkeypatch, tmp_path)
-
-
 @pytest.mark.parametrize("device", Device)
 def test_only_simulated_gpus_keep_state_in_the_runtime_directory(tmp_path, device):
-    options = agent.AgentConfig("b", "0.1.0", device, 1, "lo").for_node(tmp_path).watchdog_options
+    options = agent.AgentConfig("b", "0.1.0", device, 1).for_node(tmp_path).watchdog_options
     assert ("--state-dir" in options) is (device is Device.CPU)
 
 
@@ -106,15 +103,8 @@ def test_modelscope_requires_its_package_on_each_node(clean_environment, tmp_pat
 def agent_loop(clean_environment):
     """Mock everything that follows the checks of the flags."""
     clean_environment.setenv("ELASTIC_LOG_LEVEL", "info")  # so that it is restored
-    for name in (
-        "load_client_context",
-        "bind_listener",
-        "prepare_process",
-        "configure_logging",
-        "_wait_for_local_address",
-    ):
+    for name in ("load_client_context", "bind_listener", "prepare_process", "configure_logging"):
         clean_environment.setattr(agent_command, name, Mock())
-    clean_environment.setattr(agent_command, "find_interface", lambda _: "lo")
     clean_environment.setattr(agent_command, "ClientPorts", Mock())
     clean_environment.setattr(agent_command, "_run_agent_loop", loop := AsyncMock())
     return loop

@@ -346,3 +346,14 @@ def test_count_assignable_matches_assign(ranks_per_gpu: int) -> None:
     wanted = set(range(6))
     assignable = gpus.count_assignable(wanted)
     assert assignable == len([rank for rank in sorted(wanted) if place(gpus, rank, 0.0)]) == 2 * ranks_per_gpu
+
+
+def test_gpus_beyond_a_nodes_limit_only_replace_failed_ones() -> None:
+    gpus = GpuPool(("a", "b", "c", "x@w", "y@w", "z@w"), 1, 0.0, rank_limits={"": 2, "w": 2})
+    assert gpus.capacity_by_node() == {"": 2, "w": 2}
+    assert [gpus.assign(rank, 0.0) for rank in range(5)] == [("a",), ("b",), ("x@w",), ("y@w",), ()]
+    assert gpus.count_spare((), 0.0) == 0 and gpus.check_capacity([4])
+    gpus.mark_unhealthy("a", "lost")
+    assert (gpus.assign(4, 0.0), gpus.assign(0, 0.0)) == ((), ("c",))
+    gpus.set_worker_limits(())  # another agent has taken the name
+    assert gpus.capacity_by_node() == {"": 2, "w": 3}

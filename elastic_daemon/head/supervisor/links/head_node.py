@@ -1,22 +1,22 @@
 """The head's own `Node`: how the supervisor owns it, and which GPUs and ranks the settings give it."""
 
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-import structlog
-
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
+from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE, GpuPool, count_ranks
 from elastic_daemon.controller.health_report import WatchdogView
 from elastic_daemon.controller.membership import SERVING_STATES
-from elastic_daemon.errors import ConfigError, StartError
+from elastic_daemon.controller.nodes.roster import Roster
+from elastic_daemon.errors import StartError
 from elastic_daemon.head.supervisor.control_loop import ControlLoop
 from elastic_daemon.head.supervisor.links.master import MasterLink
 from elastic_daemon.head.supervisor.links.node_reports import NodeReports
 from elastic_daemon.head.supervisor.links.verdicts import live_rank_gpus
 from elastic_daemon.node.node import Node, NodeConfig
-from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuDiscoveryError
+from elastic_daemon.node.watchdog.gpus import GpuDiscoveryError, count_node_ranks
 from elastic_daemon.node.watchdog.handler import WatchedRanks
 from elastic_daemon.node.watchdog.process import WatchdogProcess, read_watched_incarnations
 from elastic_daemon.settings.schema import AutoscaleMode, Device, Settings, WatchdogMode
@@ -25,8 +25,6 @@ from elastic_daemon.wire.node_messages import NodeReport
 from elastic_daemon.wire.zygote_messages import ModelInfo
 from watchdog.heartbeat.writer import page_path
 from watchdog.simulator.state_file import MAX_GPUS
-
-log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -87,32 +85,41 @@ async def simulate_gpus(node: Node, settings: Settings, tp_size: int) -> None:
         await node.simulate_gpus(ranks * tp_size, settings.ranks_per_gpu, settings.spare_gpus)
 
 
+def _get_rank_limit(settings: Settings) -> int | None:
+    return None if settings.hosts_listen is None else settings.local_ranks
+
+
 async def size_kv_pool(node: Node, settings: Settings, model: ModelInfo) -> None:
     """Raise ConfigError."""
     ranks = settings.effective_max_ranks
-    if settings.hosts_listen is not None and settings.local_ranks is not None:
-        ranks = min(ranks, settings.local_ranks)
-    if settings.device is Device.CUDA and node.gpus is not None:
-        ranks = min(ranks, len(node.gpus) * settings.ranks_per_gpu // model.tp_size)
+    if node.gpus is not None:
+        limit = _get_rank_limit(settings)
+        ranks = min(ranks, count_ranks(len(node.gpus), settings.ranks_per_gpu, model.tp_size, limit))
     await node.size_kv_pool(ranks, settings.kv_pool_off_reason)
 
 
 def count_local_ranks(settings: Settings, gpus: tuple[str, ...] | None, tp_size: int) -> int:
-    """Return how many ranks of a multi-node group fit on the head node. Raise StartError or ConfigError."""
-    if settings.local_ranks == 0:
-        return 0
-    if settings.device is Device.CPU:
-        return settings.local_ranks or settings.data_parallel_size
+    """Return how many ranks of a multi-node group run on the head node. Raise StartError."""
     if gpus is None:
         raise StartError("--hosts-listen needs the list of this node's GPUs, but the driver did not provide it")
-    capacity = len(gpus) * settings.ranks_per_gpu // tp_size
-    ranks = settings.local_ranks or capacity
-    mismatch = f"--local-ranks is {ranks}, but this node has GPUs for {capacity} ranks"
-    if ranks < capacity:
-        raise ConfigError(f"{mismatch}. List fewer GPUs in {VISIBLE_DEVICES_ENV}, or omit the flag.")
-    if ranks > capacity:  # a failed GPU must not prevent startup
-        log.warning("gpus_missing", reason=f"{mismatch}; continuing with those")
-    return capacity
+    return count_node_ranks(len(gpus), settings.ranks_per_gpu, tp_size, settings.local_ranks)
+
+
+def make_gpu_pool(
+    node: Node, roster: Roster, settings: Settings, model: ModelInfo, barred: Mapping[str, str]
+) -> GpuPool:
+    """Return the GPUs of all nodes. Ranks take them in order, so those that another job uses come last."""
+    unfit = (gpu.uuid for worker in roster.workers for gpu in worker.gpus or () if not gpu.fit)
+    last = node.watchdog_handler.gpus.busy.union(unfit)
+    return GpuPool(
+        None if node.gpus is None else sorted((*node.gpus, *roster.worker_gpus), key=last.__contains__),
+        settings.ranks_per_gpu,
+        settings.gpu_probation,
+        barred,
+        model.tp_size,
+        model.valid_tp_sizes,
+        {HEAD_NODE: _get_rank_limit(settings), **roster.worker_rank_limits},
+    )
 
 
 def describe_watchdog(process: WatchdogProcess, settings: Settings, health: p.HealthSnapshot | None) -> WatchdogView:

@@ -8,7 +8,6 @@ import pytest
 from structlog.testing import capture_logs
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.errors import ConfigError
 from elastic_daemon.head.supervisor.links.head_node import count_local_ranks, describe_watchdog, list_gpus
 from elastic_daemon.head.supervisor.state.persistence import clear_simulated_state
 from elastic_daemon.node.runtime.state_files import load_barred, load_target, save_barred, save_target
@@ -17,7 +16,6 @@ from elastic_daemon.node.watchdog.process import read_known_gpus
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.sources import load_settings
 from elastic_daemon.wire.node_messages import RankExited
-from tests.support.messages import numbers_in
 from tests.unit.controller.driver import Shell
 from tests.unit.node.watchdog.fake_supervisor import FakeSupervisor, listing
 from watchdog.heartbeat.writer import HeartbeatWriter, page_path
@@ -161,12 +159,11 @@ async def test_release_accepts_a_unique_uuid_prefix(on_gpus, name: str) -> None:
     assert supervisor.links.loop.pending.drain() == (p.GpuReleased("GPU-06d465fc-47ba"),)
 
 
-def test_head_node_starts_with_fewer_gpus_than_local_ranks() -> None:
-    settings, gpus = Mock(device=Device.CUDA, local_ranks=8, ranks_per_gpu=1), tuple("abcdefg")
+@pytest.mark.parametrize("device", Device)
+def test_head_node_starts_with_fewer_or_more_gpus_than_local_ranks(device: Device) -> None:
+    settings, gpus = Mock(device=device, local_ranks=8, ranks_per_gpu=1), tuple("abcdefg")
     with capture_logs() as logs:
         assert count_local_ranks(settings, gpus, 1) == 7
     assert [entry["event"] for entry in logs] == ["gpus_missing"]
     settings.local_ranks = 6
-    with pytest.raises(ConfigError, match="--local-ranks") as raised:
-        count_local_ranks(settings, gpus, 1)
-    assert numbers_in(str(raised.value)) == [6, 7]
+    assert count_local_ranks(settings, gpus, 1) == 6

@@ -606,7 +606,7 @@ async def test_heartbeat_writes_only_valid_pages(harness: Harness, tmp_path: Pat
     ("flags", "pattern"),
     [
         ({"hosts_listen": "10.0.0.1"}, "10.0.0.1:7700"),
-        ({"hosts_listen": "example.org:7700"}, "IPv4"),
+        ({"hosts_listen": "[fd00::1]:7700"}, "IPv4"),
         ({"hosts_listen": "10.0.0.1:7700"}, "hosts.md"),
         ({"watchdog": "off", "hosts_listen": "10.0.0.1:7700"}, "watchdog"),
         ({"survive_hosts": 1}, "--local-ranks"),
@@ -655,3 +655,11 @@ async def test_a_restart_hands_requests_over_only_if_ranks_outlive_the_head(harn
     harness.roster.add_rank("b", (2, 7), (123,))
     harness.links.loop.controller.can_serve_without = lambda ranks: not ranks
     assert await harness.links.head.prepare_handover(None) is not once
+
+
+async def test_node_with_more_gpus_than_ranks_keeps_the_rest_as_spares(harness: Harness) -> None:
+    agent = FakeAgent()
+    agent.hello = replace(agent.hello, rank_limit=1)
+    harness.join(agent, replace(REQUIREMENTS, max_ranks_per_node=1))
+    seen = harness.dispatched[-1]
+    assert (len(seen.gpus), seen.rank_limits) == (3, (("b", 1),))
