@@ -10,7 +10,6 @@ import contextlib
 import errno
 import json
 import os
-import random
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import dropwhile, groupby
@@ -23,8 +22,6 @@ MAX_HEADER_BYTES: Final = 100_000_000
 
 READ_AHEAD_BYTES = 128 << 10
 """Linux truncates a prefetch request to the device's read-ahead size, and this is the default."""
-
-CACHE_SAMPLES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,16 +108,6 @@ def uncached_extents(extents: Iterable[Extent]) -> Iterator[Extent]:
     """
     for _, file_extents in groupby(extents, lambda extent: extent.path):
         yield from dropwhile(_is_cached, file_extents)
-
-
-def estimate_cached_share(extents: Sequence[Extent]) -> float:
-    """Return the share of `extents` that is known to be in the page cache. They must not all be empty.
-
-    The samples are random, because a failed probe caches its page, which would mislead the next estimate.
-    """
-    chosen = random.choices(extents, [extent.size for extent in extents], k=CACHE_SAMPLES)
-    samples = (Extent(extent.path, extent.offset + random.randrange(extent.size), 1) for extent in chosen)
-    return sum(map(_is_cached, samples)) / CACHE_SAMPLES
 
 
 def _is_cached(extent: Extent) -> bool:

@@ -4,7 +4,6 @@ Startup caches only the experts that this node's ranks already hold, which a rep
 evicted in the months before a GPU fails. So missing pages are read periodically. Nothing is locked in memory.
 """
 
-import asyncio
 import ctypes
 import mmap
 import os
@@ -15,17 +14,15 @@ from pathlib import Path
 
 import structlog
 
-from elastic_daemon.checkpoint.safetensors_io import Extent, estimate_cached_share, read_ahead
+from elastic_daemon.checkpoint.safetensors_io import Extent, read_ahead
 from elastic_daemon.checkpoint.size.estimate import vllm_weight_files
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.node.checkpoint_watch import wait_for_storage
-from elastic_daemon.node.resources import is_memory_backed, require_memory
+from elastic_daemon.node.resources import require_memory
 from elastic_daemon.settings.early_flags import peek_flag
 
 log = structlog.get_logger(__name__)
-
-CACHE_PROBE_TIMEOUT_S = 1.0
 
 _libc = ctypes.CDLL(None)  # unlike the mmap module, ctypes releases the GIL while the storage hangs
 _libc.mmap.restype = ctypes.c_ssize_t
@@ -65,19 +62,6 @@ def list_weight_files(directory: Path, vllm_flags: Sequence[str]) -> list[Path]:
 
 def _list_extents(directory: Path, vllm_flags: Sequence[str]) -> list[Extent]:
     return [Extent(str(path), 0, path.stat().st_size) for path in list_weight_files(directory, vllm_flags)]
-
-
-async def is_checkpoint_cached(directory: Path, vllm_flags: Sequence[str] = ()) -> bool:
-    """Return True if most of the weights are in memory, and False also if the storage fails or is slow to tell."""
-
-    def probe() -> bool:
-        files = [file for file in _list_extents(directory, vllm_flags) if file.size]
-        return bool(files) and (is_memory_backed(Path(files[0].path)) or estimate_cached_share(files) > 0.5)
-
-    try:
-        return await asyncio.wait_for(run_in_daemon_thread(probe), CACHE_PROBE_TIMEOUT_S)
-    except (OSError, ConfigError):  # includes the timeout
-        return False
 
 
 def prefetch_checkpoint(directory: Path, vllm_flags: Sequence[str] = ()) -> None:

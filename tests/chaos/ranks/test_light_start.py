@@ -2,42 +2,23 @@
 
 import json
 import os
-import shutil
 import signal
 
 import httpx
 import pytest
 
-from elastic_daemon.node.resources import is_memory_backed
-from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL, BUNDLED_NAME
 from tests.e2e.cluster import Cluster, assert_correct_output, under_load
-from tests.unit.checkpoint.test_page_cache import evict
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 TWO_OF_THREE = "--data-parallel-size", "2", "--max-ranks", "3", "--spare-gpus", "1"
 
 
-@pytest.fixture
-def model(tmp_path):
-    """A copy of the bundled model, which no other test brings back into the page cache."""
-    if is_memory_backed(tmp_path):
-        pytest.skip("this file system has no disk")  # a checkpoint in memory is always loaded in full
-    return shutil.copytree(BUNDLED_MODEL, tmp_path / "model")
+def serve(tmp_path, *arguments, env=None):
+    return Cluster(tmp_path / "run", "--host-expert-copies", "off", *arguments, env=env)
 
 
-def serve(model, *arguments, env=None):
-    flags = *BUNDLED_FLAGS, "--served-model-name", BUNDLED_NAME, "--host-expert-copies", "off"  # no prefetch
-    return Cluster(model.parent / "run", str(model), *flags, *arguments, env=env)
-
-
-def evict_weights(model):
-    for path in model.glob("*.safetensors"):
-        evict(path)
-
-
-def scale_up(cluster, model):
-    evict_weights(model)
+def scale_up(cluster):
     httpx.post(f"{cluster.url}/scale_elastic_ep", json={"new_data_parallel_size": 3}, timeout=120).raise_for_status()
     first, *_, added = cluster.events("rank_standby")
     assert added["checkpoint_bytes"] < first["checkpoint_bytes"]
@@ -54,11 +35,10 @@ def wait_until_filled(cluster, size):
 
 
 @pytest.mark.parametrize("shards", [1, 2])
-def test_restarted_rank_reads_little_and_can_then_serve_alone(model, shards):
+def test_restarted_rank_reads_little_and_can_then_serve_alone(tmp_path, shards):
     arguments = "--data-parallel-size", "2", "--tensor-parallel-size", str(shards)
-    with serve(model, *arguments, "--restore", "auto") as cluster:
+    with serve(tmp_path, *arguments, "--restore", "auto") as cluster:
         with under_load(cluster):
-            evict_weights(model)
             cluster.kill(1)
             cluster.wait_for(lambda: len(cluster.events("rank_standby")) == 3)
             wait_until_filled(cluster, 2)
@@ -69,29 +49,21 @@ def test_restarted_rank_reads_little_and_can_then_serve_alone(model, shards):
         assert not any(regroup["loads"] for regroup in cluster.events("regrouping"))
 
 
-def test_rank_loads_a_cached_checkpoint_in_full(model):
-    with serve(model, "--data-parallel-size", "2", "--restore", "auto") as cluster:
-        cluster.kill(1)
-        cluster.wait_for(lambda: len(cluster.events("rank_standby")) == 3)
-        wait_until_filled(cluster, 2)
-        assert len({start["checkpoint_bytes"] for start in cluster.events("rank_standby")}) == 1
-
-
 @pytest.mark.parametrize("victim", [pytest.param(2, id="the new rank"), pytest.param(0, id="a peer")])
-def test_rank_dies_during_the_fill(model, victim):
+def test_rank_dies_during_the_fill(tmp_path, victim):
     fault = {"rank": victim, "point": "transfer", "layer": 2, "rearrangement": 1}
     environment = {"ELASTIC_FAULT_TRANSFER": json.dumps(fault)}
-    with serve(model, *TWO_OF_THREE, env=environment) as cluster, under_load(cluster):
-        scale_up(cluster, model)
+    with serve(tmp_path, *TWO_OF_THREE, env=environment) as cluster, under_load(cluster):
+        scale_up(cluster)
         assert cluster.wait_for(lambda: cluster.events("rank_excluded"))[0]["rank"] == victim
         wait_until_filled(cluster, 2)
 
 
 @pytest.mark.newer_vllm(slow=True)
-def test_supervisor_dies_before_the_fill_is_complete(model):
-    with serve(model, *TWO_OF_THREE) as cluster, under_load(cluster):
+def test_supervisor_dies_before_the_fill_is_complete(tmp_path):
+    with serve(tmp_path, *TWO_OF_THREE) as cluster, under_load(cluster):
         supervisor = cluster.supervisor_pid
-        scale_up(cluster, model)
+        scale_up(cluster)
         os.kill(supervisor, signal.SIGKILL)
         cluster.wait_for_failover(supervisor)
         wait_until_filled(cluster, 3)

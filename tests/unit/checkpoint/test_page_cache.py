@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import os
-import threading
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +14,7 @@ from structlog.testing import capture_logs
 
 from elastic_daemon.head.supervisor.expert_sources import keep_checkpoint_cached
 from elastic_daemon.node import checkpoint_cache as page_cache
-from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, is_checkpoint_cached, prefetch_checkpoint
+from elastic_daemon.node.checkpoint_cache import ResidentCheckpoint, prefetch_checkpoint
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.wire.node_messages import PrefetchCheckpoint, StartRank
 from elastic_daemon.wire.zygote_messages import ModelInfo
@@ -96,29 +95,14 @@ async def test_only_a_node_with_ranks_prefetches(make_node, monkeypatch, local_r
     assert bool(read) is bool(local_ranks)
 
 
-@pytest.mark.parametrize(
-    ("device", "is_evicted", "is_light"),
-    [(Device.CPU, False, False), (Device.CPU, True, True), (Device.CUDA, False, True)],
-)
-async def test_rank_starts_light_only_where_that_saves_time(weights, make_node, device, is_evicted, is_light):
+@pytest.mark.parametrize("device", Device)
+async def test_rank_starts_light_on_every_device(weights, make_node, device):
     node = await make_node()
     node._config = replace(node._config, device=device)
     node.ranks.fork = AsyncMock(return_value=(1,))
     node._owner = Mock(check_runtime_dir=AsyncMock())
-    if is_evicted:
-        evict(weights)
     await node._start_rank(StartRank(1, 5, (0, 1), 16, (), "info", host_copies=False, is_light=True))
-    assert node.ranks.fork.call_args.args[0].is_light is is_light
-
-
-async def test_storage_that_hangs_or_fails_counts_as_uncached(weights, monkeypatch):
-    assert await is_checkpoint_cached(weights.parent)
-    assert not await is_checkpoint_cached(weights.parent / "gone")
-    monkeypatch.setattr(page_cache, "CACHE_PROBE_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(page_cache, "wait_for_storage", lambda _: responding.wait(30))
-    responding = threading.Event()
-    assert not await is_checkpoint_cached(weights.parent)
-    responding.set()
+    assert node.ranks.fork.call_args.args[0].is_light
 
 
 def test_checkpoint_larger_than_free_memory_is_not_read(weights, monkeypatch):
