@@ -1,13 +1,13 @@
 # The daemon's image. docs/kubernetes.md has the build commands and says what is tested.
 #
-#   docker build --target cuda -t elastic-daemon:0.4.0-cuda .
-#   docker build --target cpu -t elastic-daemon:0.4.0-cpu .
+#   docker build --target cuda -t elastic-daemon:0.5.0-cuda .
+#   docker build --target cpu -t elastic-daemon:0.5.0-cpu .
 #
 # To use a package mirror, add `--secret id=pip,src=pip.conf`. The file does not enter the image.
 
 # Replaces the base of the chosen target. Add a digest to pin it.
 ARG BASE
-ARG VERSION=0.4.0
+ARG VERSION=0.5.0
 
 # Debian or Ubuntu, whose `python3` is Python 3.12 to 3.14, with venv and headers.
 FROM ${BASE:-docker.io/library/python:3.14-slim} AS cpu

@@ -1,3 +1,3 @@
 """Keeps an expert-parallel vLLM deployment serving while ranks die and come back."""
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"

@@ -1,5 +1,5 @@
 # Stand-ins for later releases, for `make test-kubernetes`. IMAGE is the image under test.
-ARG IMAGE=elastic-daemon:0.4.0-cpu
+ARG IMAGE=elastic-daemon:0.5.0-cpu
 
 FROM ${IMAGE} AS compatible
 USER 0

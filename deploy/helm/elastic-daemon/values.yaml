@@ -41,7 +41,7 @@ autoscale:
 image:
   # Required: where you pushed the image.
   repository: ""
-  # A tag, a digest or TAG@DIGEST. Default: the chart's version and the device, such as 0.4.0-cuda.
+  # A tag, a digest or TAG@DIGEST. Default: the chart's version and the device, such as 0.5.0-cuda.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
