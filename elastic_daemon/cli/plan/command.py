@@ -8,17 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from elastic_daemon.checkpoint.size import hub
-from elastic_daemon.checkpoint.size.compressed_kv_cache import is_compressed
+from elastic_daemon.checkpoint.size.capacity import Workload
 from elastic_daemon.checkpoint.size.estimate import ModelSize, load_text_config, read_model_size, read_tensor_sizes
-from elastic_daemon.checkpoint.size.kv_cache import KvCacheSize, estimate_kv_cache, stores_fp8_kv
-from elastic_daemon.checkpoint.size.moe_workspace import MIN_BATCHED_TOKENS, MoeWorkspace
-from elastic_daemon.checkpoint.size.traits import WHOLE_MEDIA_TOKENS, ModelTraits, attends_to_whole_media, read_traits
+from elastic_daemon.checkpoint.size.kv_cache import KvCacheSize
+from elastic_daemon.checkpoint.size.traits import ModelTraits, read_traits
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.plan.arguments import DEFAULT_RECOVERY_S, KV_VALUE_BYTES
 from elastic_daemon.cli.plan.autoscaling import plan_autoscaling
 from elastic_daemon.cli.plan.launch import find_chart_obstacle, make_common_flags, make_helm_values, make_serve_command
 from elastic_daemon.cli.plan.layout import Layout, requested_goal
-from elastic_daemon.cli.plan.memory import Workload, estimate_host_memory, estimate_kv_pool
+from elastic_daemon.cli.plan.memory import estimate_host_memory, estimate_kv_pool
 from elastic_daemon.cli.plan.more_gpus import RanksNeeded, find_ranks_needed
 from elastic_daemon.cli.plan.recommendation import Planner
 from elastic_daemon.cli.plan.redundancy import GIB, FailureModel, estimate_restart, list_options
@@ -111,14 +110,8 @@ def _read_model(args: argparse.Namespace) -> tuple[ModelSize, dict[str, Any], Mo
 def _read_workload(
     args: argparse.Namespace, config: dict[str, Any], traits: ModelTraits, ranks: int, shards: int
 ) -> Workload:
-    value_bytes = KV_VALUE_BYTES.get(args.kv_cache_dtype, 1 if stores_fp8_kv(config) else 2)
-    given = KvCacheSize(args.kv_bytes_per_token) if args.kv_bytes_per_token else None
-    return Workload(
-        workspace=MoeWorkspace.from_config(config, ranks),
-        kv_cache=given or estimate_kv_cache(config, shards, value_bytes),
-        has_16_bit_kv=value_bytes == 2 and not given and not is_compressed(config),
-        max_model_len=args.max_model_len or traits.max_model_len,
-        batched_tokens=args.max_num_batched_tokens,
-        min_batched_tokens=WHOLE_MEDIA_TOKENS if attends_to_whole_media(config) else MIN_BATCHED_TOKENS,
-        steps_in_flight=2 if shards == 1 else 1,  # TP ranks schedule synchronously
-    )
+    length = args.max_model_len or traits.max_model_len
+    workload = Workload.from_config(config, ranks, shards, KV_VALUE_BYTES.get(args.kv_cache_dtype), length)
+    if args.kv_bytes_per_token:
+        workload = replace(workload, kv_cache=KvCacheSize(args.kv_bytes_per_token), has_16_bit_kv=False)
+    return replace(workload, batched_tokens=args.max_num_batched_tokens)

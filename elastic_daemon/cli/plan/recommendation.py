@@ -6,15 +6,21 @@ context, larger steps, and further losses.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
 
+from elastic_daemon.checkpoint.size.capacity import (
+    USEFUL_MODEL_LEN,
+    RankCapacity,
+    Workload,
+    choose_capacity,
+    estimate_capacity,
+)
 from elastic_daemon.checkpoint.size.estimate import ModelSize
 from elastic_daemon.checkpoint.size.tp_sizes import TextConfig, valid_tp_sizes
 from elastic_daemon.cli.plan.layout import Goal, Layout
-from elastic_daemon.cli.plan.memory import RankCapacity, Workload, choose_batched_tokens, estimate_capacity
 from elastic_daemon.cli.plan.redundancy import (
     MEMORY_UTILIZATION,
     MIN_KV_FRACTION,
@@ -22,29 +28,6 @@ from elastic_daemon.cli.plan.redundancy import (
     RedundancyOption,
     option_for_losses,
 )
-
-MIN_MODEL_LEN: Final = 4096
-"""The model's own length is not reduced further."""
-
-USEFUL_MODEL_LEN: Final = 32768
-"""Unless it is asked to, `plan` gives up no more context than this for redundancy. It is also the context of a model
-whose KV cache has an unknown size."""
-
-CONTEXT_HEADROOM: Final = 1.05
-"""Requests that must fit if `plan` chooses the context. vLLM does not start with less than one, and this is an
-estimate."""
-
-LONG_MODEL_LEN: Final = 131072
-"""A longer context is not worth steps below `USEFUL_STEP_TOKENS`, which slow the prefill of every request."""
-
-USEFUL_STEP_TOKENS: Final = 2048
-"""Steps are smaller only if the daemon would warn about their workspace, or for a context up to `LONG_MODEL_LEN`."""
-
-MIN_GROUP_STEP_TOKENS: Final = 16384
-"""No context is worth steps below `USEFUL_STEP_TOKENS` that have fewer tokens than this on all ranks together."""
-
-WORKSPACE_FRACTION: Final = 0.25
-"""Steps above `USEFUL_STEP_TOKENS` are halved while their workspace takes more of what the weights leave."""
 
 DOWNTIME_S_PER_KV_PERCENT: Final = 60
 """Each loss after the first must save this much downtime a year for each percent of the KV cache that it costs."""
@@ -85,43 +68,11 @@ class Planner:
         return Recommendation(goal, option, self.estimate_capacity(option))
 
     def estimate_capacity(self, option: RedundancyOption) -> RankCapacity:
-        """Choose the steps, and then the longest context that they allow. If none fits, neither does the result."""
-        sizes = ((length, tokens) for length in self._lengths() for tokens in self._step_sizes(option, length))
-        tokens = self._first_that_fits(option, sizes).batched_tokens
-        return self._first_that_fits(option, ((length, tokens) for length in self._lengths()))
-
-    def _first_that_fits(self, option: RedundancyOption, sizes: Iterator[tuple[int | None, int]]) -> RankCapacity:
-        """Try each context and step size. Return the last if none fits."""
-        needed = CONTEXT_HEADROOM if self.may_shorten else 1
-        for length, tokens in sizes:
-            capacity = estimate_capacity(option.kv_bytes, self.gpu_bytes, self.workload, length, tokens)
-            if capacity.fits and (capacity.requests is None or capacity.requests >= needed):
-                break
-        return capacity
+        return choose_capacity(option.kv_bytes, self.gpu_bytes, self.workload, self.layout.ranks, self.may_shorten)
 
     def with_steps(self, tokens: int) -> Planner:
         """Return the planner for `--max-num-batched-tokens`."""
         return replace(self, read_workload=lambda *layout: replace(self.read_workload(*layout), batched_tokens=tokens))
-
-    def _lengths(self) -> Iterator[int | None]:
-        length = self.workload.max_model_len
-        if length and self.may_shorten and self.workload.kv_cache is None:
-            length = min(length, USEFUL_MODEL_LEN)
-        yield length
-        while length and self.may_shorten and length > MIN_MODEL_LEN:
-            yield (length := 2 ** ((length - 1).bit_length() - 1))
-
-    def _step_sizes(self, option: RedundancyOption, length: int | None) -> Iterator[int]:
-        workload, tokens = self.workload, choose_batched_tokens(option.kv_bytes, self.gpu_bytes, self.workload)
-        lowest: float = USEFUL_STEP_TOKENS
-        if not self.may_shorten or (length or 0) <= LONG_MODEL_LEN:
-            lowest = min(lowest, MIN_GROUP_STEP_TOKENS / self.layout.ranks)
-        while workload.batched_tokens is None and tokens > max(lowest, workload.min_batched_tokens):
-            workspace_bytes = workload.workspace.bytes_for(tokens) if workload.workspace else 0
-            if tokens <= USEFUL_STEP_TOKENS or workspace_bytes <= WORKSPACE_FRACTION * option.kv_bytes:
-                yield tokens
-            tokens //= 2
-        yield tokens
 
     def size_for_node_loss(self) -> Recommendation | None:
         """Return None if one node can have all ranks."""

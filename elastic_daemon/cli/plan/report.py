@@ -4,12 +4,13 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from elastic_daemon.checkpoint.size.capacity import USEFUL_STEP_TOKENS, RankCapacity, default_batched_tokens
 from elastic_daemon.checkpoint.size.traits import ModelTraits
 from elastic_daemon.cli.plan.autoscaling import AutoscalePlan
 from elastic_daemon.cli.plan.layout import Goal
-from elastic_daemon.cli.plan.memory import HostMemory, KvPoolEstimate, RankCapacity, default_batched_tokens
+from elastic_daemon.cli.plan.memory import HostMemory, KvPoolEstimate
 from elastic_daemon.cli.plan.more_gpus import RanksNeeded
-from elastic_daemon.cli.plan.recommendation import USEFUL_STEP_TOKENS, Planner, Recommendation
+from elastic_daemon.cli.plan.recommendation import Planner, Recommendation
 from elastic_daemon.cli.plan.redundancy import RedundancyOption, RestartEstimate
 
 

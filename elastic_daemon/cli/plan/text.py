@@ -10,13 +10,13 @@ import yaml
 from rich.table import Table
 from rich.text import Text
 
+from elastic_daemon.checkpoint.size.capacity import USEFUL_MODEL_LEN, default_batched_tokens
 from elastic_daemon.checkpoint.size.moe_workspace import MAX_WORKSPACE_FRACTION
 from elastic_daemon.cli.console import escaped_text
 from elastic_daemon.cli.plan.autoscaling import describe_saving
 from elastic_daemon.cli.plan.launch import HEAD_ADDRESS
 from elastic_daemon.cli.plan.layout import Goal
-from elastic_daemon.cli.plan.memory import default_batched_tokens
-from elastic_daemon.cli.plan.recommendation import USEFUL_MODEL_LEN, Recommendation
+from elastic_daemon.cli.plan.recommendation import Recommendation
 from elastic_daemon.cli.plan.redundancy import GIB, RedundancyOption, RestartEstimate
 from elastic_daemon.cli.plan.report import Launch, Plan
 from elastic_daemon.cli.summaries import format_duration

@@ -20,6 +20,7 @@ import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
    - The model and its features. Larger features have their own modules: `vllm_compat/config/`,
      `vllm_compat/kv_transfer/`, `vllm_compat/lora.py`, `vllm_compat/amx.py`.
    - `--survive-losses` becomes expert slots: `resolve_expert_slots`.
+   - The step size is reduced if the default cannot fit: `vllm_compat/config/memory_check.py`.
 4. The zygote tries the result, in `configure_model` of `node/zygote/model.py`.
    - The front end can start: `frontend/dry_run.py`, `frontend/middleware/direct_routes.py`.
    - Every patch has its target: `patches/registry.py`.
@@ -171,8 +172,14 @@ def build_deployment(
     experts = config.model_config.get_num_experts()
     slots = evenly_shared(resolve_expert_slots(experts, ranks, survive_losses, redundant), tp_size)
     if not is_gpuless():
-        get_usable_bytes = partial(build.usable_gpu_bytes, config, ranks_per_gpu)
-        memory_check.warn_if_memory_short(config, ranks, survive_losses, slots, get_usable_bytes)
+        get_memory = partial(build.get_device_memory, config, ranks_per_gpu)
+        min_tokens = memory_check.get_min_step_tokens(args, config)
+        if tokens := memory_check.check_memory(config, ranks, survive_losses, slots, get_memory, min_tokens):
+            # Start over, because vLLM derives graph sizes and other limits from the step size.
+            return build_deployment(
+                (*arguments, "--max-num-batched-tokens", str(tokens)), ranks, survive_losses, device, ranks_per_gpu,
+                max_ranks, experimental=experimental, single_node=single_node, commit=commit, s3_cache=s3_cache,
+            )  # fmt: skip
     if device == "cuda" and not is_gpuless():
         check_library_versions(config, ranks_per_gpu)
         if max_ranks > 1:

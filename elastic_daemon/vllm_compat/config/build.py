@@ -165,12 +165,13 @@ def avoid_cuda_init() -> None:
         os.environ.setdefault("CUTE_DSL_ARCH", f"sm_{major}{minor}{'a' if major >= 9 else ''}")
 
 
-def usable_gpu_bytes(config: VllmConfig, ranks_per_gpu: int) -> float:
-    """Return the GPU memory available to one rank. A fixed-size KV cache ignores `--gpu-memory-utilization`."""
+def get_device_memory(config: VllmConfig, ranks_per_gpu: int) -> tuple[float, float]:
+    """Return a rank's share of its device's memory, and the usable part. A fixed-size KV cache is not part of that."""
     cache, total = config.cache_config, current_platform.get_device_total_memory()
-    if cache.kv_cache_memory_bytes:
-        return total / ranks_per_gpu - cache.kv_cache_memory_bytes
-    return total * cache.gpu_memory_utilization
+    share = total / ranks_per_gpu
+    if cache.kv_cache_memory_bytes:  # vLLM then ignores --gpu-memory-utilization
+        return share, share - cache.kv_cache_memory_bytes
+    return share, total * cache.gpu_memory_utilization
 
 
 def parse_vllm_flags(arguments: Sequence[str]) -> Namespace:

@@ -99,8 +99,8 @@ class _GpulessEngineArgs(AsyncEngineArgs):
 def select_engine_args_class(args: Namespace, ranks: int) -> type[AsyncEngineArgs]:
     """Keep the small default batch that some all-to-all backends imply, although the daemon replaces the backend.
 
-    Commands for those backends rarely set `--max-num-batched-tokens`. With the usual default, the MoE workspace would
-    be 32 times as large: 30 GB per GPU for DeepSeek-V3 on 16 GPUs. Call this before `args.all2all_backend` is reset.
+    Commands for those backends rarely set `--max-num-batched-tokens`. With the usual default, steps would be 32
+    times as large, and take memory from the KV cache. Call this before `args.all2all_backend` is reset.
     """
     if is_gpuless():
         return _GpulessEngineArgs

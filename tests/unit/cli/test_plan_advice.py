@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
+from elastic_daemon.checkpoint.size.capacity import default_batched_tokens
 from elastic_daemon.checkpoint.size.moe_workspace import MAX_WORKSPACE_FRACTION
-from elastic_daemon.cli.plan.memory import default_batched_tokens
 from elastic_daemon.cli.plan.report import to_json
 from elastic_daemon.errors import ConfigError
 from tests.contract.models.published_models import DEEPSEEK_V3, MODELS, PublishedModel

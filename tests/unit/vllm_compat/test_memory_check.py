@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from elastic_daemon.vllm_compat.config.memory_check import GIB, warn_if_memory_short
+from elastic_daemon.vllm_compat.config.memory_check import GIB, check_memory
 from tests.contract.models.published_models import MODELS
+from tests.support.plans import plan_json
 
 
-def usable_bytes(usable: float | None) -> float:
+def usable_bytes(usable: float | None) -> tuple[float, float]:
     if usable is None:
         raise OSError("GPU is lost")
-    return usable
+    return usable / 0.92, usable
 
 
 def warned(directory: Path, usable: float | None, **options: Any) -> list[dict[str, Any]]:
@@ -24,14 +25,15 @@ def warned(directory: Path, usable: float | None, **options: Any) -> list[dict[s
         model_config=SimpleNamespace(
             model=str(directory),
             revision=None,
+            max_model_len=options.pop("context", 4096),
             hf_overrides=options.pop("overrides", {}),
             hf_config_path=options.pop("other", None),
         ),
         scheduler_config=SimpleNamespace(max_num_batched_tokens=options.pop("tokens", 2048)),
-        cache_config=SimpleNamespace(kv_cache_memory_bytes=options.pop("cache", None)),
+        cache_config=SimpleNamespace(kv_cache_memory_bytes=options.pop("cache", None), cache_dtype="auto"),
     )
     with capture_logs() as logs:
-        warn_if_memory_short(config, survive_losses=1, get_usable_bytes=partial(usable_bytes, usable), **options)
+        check_memory(config, survive_losses=1, get_memory=partial(usable_bytes, usable), **options)
     return [dict(entry) for entry in logs if entry["log_level"] == "warning"]
 
 
@@ -73,20 +75,33 @@ def test_no_warning_if_everything_fits(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("ranks", "slots", "usable", "options", "hint"),
+    ("ranks", "slots", "usable", "options", "warns"),
     [
-        (16, 18, 73, {}, "--max-num-batched-tokens 1024 needs 3.7 GiB"),
-        (72, 4, 129, {}, "--max-num-batched-tokens 2048 needs 33.5 GiB"),
-        (16, 18, 129, {}, None),
-        (16, 18, 100, {}, "--max-num-batched-tokens 4096 needs 14.9 GiB"),
-        (16, 18, 100, {"cache": 29 * GIB}, None),
-        (16, 18, 62, {"tokens": 256}, None),
+        (72, 4, 50, {}, True),
+        (72, 4, 50, {"cache": 29 * GIB}, False),
+        (72, 4, 50, {"tokens": 256}, False),
+        (16, 18, 129, {}, False),
     ],
 )
-def test_large_workspace_suggests_a_smaller_batch(tmp_path, ranks, slots, usable, options, hint):
+def test_large_workspace_suggests_a_smaller_batch(tmp_path, ranks, slots, usable, options, warns):
     directory = MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path)
     entries = warned(directory, usable * GIB, ranks=ranks, slots=slots, **{"tokens": 8192, **options})
-    assert [(entry["event"], entry["hint"]) for entry in entries] == [("steps_too_large", hint)] * bool(hint)
+    assert [entry["event"] for entry in entries] == ["steps_too_large"] * warns
+
+
+def test_default_step_that_leaves_no_context_becomes_that_of_plan(tmp_path):
+    directory = MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path)
+    command = plan_json(directory, "-dp 8 --gpu-memory 133 --survive-losses 1 --max-model-len 163840")["serve_command"]
+
+    def check(gpu_gib=133, **options):
+        return warned(directory, 0.92 * gpu_gib * GIB, ranks=8, slots=37, tokens=8192, context=163840, **options)
+
+    (replaced,) = check(min_step_tokens=1)
+    assert replaced["event"] == "flag_replaced" and f"--max-num-batched-tokens {replaced['instead']}" in command
+    assert [entry["instead"] for entry in check(min_step_tokens=6000)] == [6000]
+    assert [entry["event"] for entry in check()] == ["steps_too_large"], "the user's step size stays"
+    assert [entry["event"] for entry in check(125)] == ["weights_too_large"]
+    assert not check(141, min_step_tokens=1)
 
 
 def test_a_model_of_unknown_size_is_served(tmp_path: Path) -> None:
