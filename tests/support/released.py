@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.documents import ROOT
 
-COMMIT, VERSION = "38a598bc", "0.3.0"
+COMMIT, VERSION = "7de01e3c", "0.4.0"
 
 
 def source_environment(directory):

@@ -248,8 +248,7 @@ def released_chart(tmp_path_factory):
 def test_installed_releases_keep_their_names_and_selectors(tmp_path, released_chart, mode, alias):
     def fixed_parts(chart, directory):
         if alias:
-            upgrade_step = {"fullnameOverride": "llm"} if alias != CHART.name and chart == CHART else {}
-            result = template(make_parent(directory, {alias: MODES[mode] | upgrade_step}, chart))
+            result = template(make_parent(directory, {alias: MODES[mode]}, chart))
         else:
             (tmp_path / "values.json").write_text(json.dumps(MODES[mode]))
             result = template(chart, "--values", str(tmp_path / "values.json"))

@@ -1,18 +1,21 @@
 """Every name that the released manual showed still exists, and state files of earlier versions still open.
 
-data/released/ has these names, and state files as each version wrote them. The files never change: a name that is
-removed goes into `REMOVED`, and needs an upgrade step in CHANGELOG.md.
+data/released/ has these names, and state files as each version wrote them. Never edit them: a name that is removed
+goes into `REMOVED`, and needs an upgrade step in CHANGELOG.md.
 """
 
 from __future__ import annotations
 
 import argparse
 import ast
+import contextlib
 import json
 import re
 import tomllib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -20,20 +23,29 @@ import pytest
 import yaml
 from starlette.routing import Route
 
+from elastic_daemon import __version__
 from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.openapi import build_control_openapi
 from elastic_daemon.cli import main
 from elastic_daemon.cli.arguments import make_parser
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.node.runtime.state_files import load_barred, load_target
+from elastic_daemon.head.supervisor.adapters.store import AdapterStore
+from elastic_daemon.head.supervisor.state.history import restore_history
+from elastic_daemon.node.runtime.directory import RuntimeDir
+from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
+from elastic_daemon.node.runtime.state_files import load_barred, load_incidents, load_target
 from elastic_daemon.node.watchdog.routes import build_watchdog_app
 from elastic_daemon.settings.resolve import from_environment
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import NON_SETTING_ENV_VARS
 from elastic_daemon.settings.toml_file import from_toml
+from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.telemetry.metrics import Metrics
 from tests.support.documents import ROOT
+from tests.support.released import COMMIT
 from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
+from tests.unit.project.changelog import releases, upgrade_steps
 from tests.unit.project.helm_chart import CHART
 from tests.unit.project.installation import environment, make
 from tests.unit.telemetry.documented_events import documented
@@ -41,21 +53,15 @@ from tests.unit.telemetry.exported_metrics import EXPORTED
 from watchdog.cli import make_parser as watchdog_parser
 from watchdog.policy.signals import load_signal_table
 from watchdog.policy.state import StateStore
-from watchdog.policy.verdict import GpuHistory, Verdict
+from watchdog.policy.verdict import GpuHistory, RepairState, Verdict
 
 DATA = ROOT / "tests/unit/project/data/released"
-RELEASED = json.loads((DATA / "38a598bc.json").read_text())
-REMOVED = {
-    "checkpoint_date_changed": "checkpoint_date_changed",
-    "elastic-daemon upgrade": "elastic-daemon upgrade",
-    "POST /upgrade": "POST /upgrade",
-    **{name: name for name in ("upgrade_failed", "restart_in_full", "settings_ignored")},
-    **{name: name for name in ("nccl_ras_unavailable", "kv_transferred", "kv_transfer_abandoned")},
-    "adapter_served_in_part": "adapter_served_in_part",
-    "lib/elastic-daemon/end-leftovers": "end-leftovers",
-}
+RELEASED = json.loads((DATA / f"{COMMIT}.json").read_text())
+STATE = {path.stem: json.loads(path.read_text())["state files"] for path in sorted(DATA.glob("*.json"))}
+REMOVED: dict[str, str] = {}
 """Each removed name, as `missing` reports it, and a word of its upgrade step."""
 
+STORED_GPU, REPAIRED_GPU = (f"GPU-00000000-0000-0000-0000-00000000000{number}" for number in (1, 2))
 LOG_LEVELS = {"debug", "info", "warning", "error", "exception"}
 
 
@@ -189,15 +195,50 @@ def test_metrics():
     assert {name: offered.get(name) for name in RELEASED["metrics"]} == RELEASED["metrics"]
 
 
-@pytest.mark.parametrize("version", sorted(DATA.glob("*.json")), ids=lambda path: path.stem)
+def versions_with(name: str) -> list[str]:
+    return [version for version, files in STATE.items() if name in files]
+
+
+def unpack_state(version: str, directory: Path) -> Settings:
+    for name, content in STATE[version].items():
+        (path := directory / name).parent.mkdir(exist_ok=True)
+        path.write_text(json.dumps(content) if path.suffix == ".json" else content, encoding="utf-8")
+    return Settings(state_dir=directory, data_parallel_size=4)
+
+
+@pytest.mark.parametrize("version", STATE)
 def test_state_files(version, tmp_path):
-    for name, content in json.loads(version.read_text())["state files"].items():
-        (tmp_path / name).write_text(json.dumps(content), encoding="utf-8")
-    settings = Settings(state_dir=tmp_path)
-    stored_gpu = "GPU-00000000-0000-0000-0000-000000000001"
-    assert (load_target(settings), load_barred(settings)) == (3, {stored_gpu: "its ranks kept failing"})
-    record = StateStore.load(tmp_path).get_record(stored_gpu)
+    settings = unpack_state(version, tmp_path)
+    assert (load_target(settings), load_barred(settings)) == (3, {STORED_GPU: "its ranks kept failing"})
+    record = StateStore.load(tmp_path).get_record(STORED_GPU)
     assert (record.verdict, record.history) == (Verdict.EXCLUDE, GpuHistory((1.0, 2.0, 3.0), (4.0,), 3.0))
+
+
+@pytest.mark.parametrize("version", versions_with("corruption.json"))
+def test_stored_corruption_and_repairs(version, tmp_path):
+    [incident] = load_incidents(unpack_state(version, tmp_path))
+    assert (incident.gpu, incident.cause, incident.repaired) == (STORED_GPU, "checksum", True)
+    history = StateStore.load(tmp_path).get_record(REPAIRED_GPU).history
+    assert (history.events, history.repair.state) == ({"pcie_replay_rate": (6.0,)}, RepairState.DONE)
+
+
+@pytest.mark.parametrize("version", versions_with("history-8000/run.json"))
+async def test_stored_events_and_counters(version, tmp_path):
+    shared = SimpleNamespace(metrics=SharedRecord(), events=SharedLog())
+    assert (await restore_history(unpack_state(version, tmp_path), shared)).crashed
+    totals = Metrics(shared.metrics).totals()
+    assert (totals["requests"]["lost"], totals["client_gap"]["count"]) == (5, 1)
+    assert [(event["event"], event["rank"]) for event in EventLog(shared.events).since(0)] == [("rank_excluded", 1)]
+
+
+@pytest.mark.parametrize("version", versions_with("adapters-8000/catalog.json"))
+async def test_stored_adapters(version, tmp_path, socket_dir):
+    (runtime := RuntimeDir(socket_dir / "run")).initialize()
+    with contextlib.closing(runtime):
+        store = AdapterStore(unpack_state(version, tmp_path), runtime)
+        adapter = (await store.load()).catalog.find("sql")
+        await store.copy_back({adapter.digest})
+        assert (adapter.path, (runtime.adapters_dir / adapter.digest).read_bytes()) == ("/new", b"weights")
 
 
 @pytest.mark.long
@@ -227,8 +268,7 @@ def test_programs():
 
 
 def test_each_removal_has_an_upgrade_step():
-    sections = (ROOT / "CHANGELOG.md").read_text().split("\n#")
-    steps = next(section for section in sections if section.startswith("## Upgrade steps"))
+    steps = "".join(upgrade_steps(releases()[__version__]).values())
     assert [name for name, word in REMOVED.items() if word not in steps] == []
 
 
