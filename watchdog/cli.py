@@ -21,7 +21,7 @@ from watchdog.policy.tracker import Mode
 from watchdog.policy.verdict import VerdictPolicy
 from watchdog.repair_client import SIMULATED_SOCKET_NAME, SYSTEM_SOCKET
 from watchdog.simulate import add_simulate_parser, run_simulate
-from watchdog.simulator import Simulator, SimulatorError, driver_environment
+from watchdog.simulator import Simulator, SimulatorError, build_libraries, driver_environment
 from watchdog.status import STATUS_STALE_S, read_status, render_status, status_age_s
 from watchdog.system.completion import add_completion_command, generate_completion
 from watchdog.system.import_path import prevent_shadowing_in_children
@@ -190,6 +190,7 @@ def run_command(args: argparse.Namespace) -> int:
         _simulated_driver_env(args.runtime_dir) if args.simulated else {},
         has_gpus=not args.no_gpus,
         repair_socket=args.repair_socket or default_socket,
+        gpus_exist=lambda: not args.simulated or _simulated_gpus_exist(args.runtime_dir),
     )
     configure_logging()
     for reason in settings.table.warnings:
@@ -202,10 +203,18 @@ def run_command(args: argparse.Namespace) -> int:
 
 def _simulated_driver_env(runtime_dir: Path) -> dict[str, str]:
     try:
-        Simulator.open(runtime_dir).close()
+        build_libraries(runtime_dir)
         return driver_environment(runtime_dir)
     except SimulatorError as error:
         raise StartError(f"--simulated: {error}") from error
+
+
+def _simulated_gpus_exist(runtime_dir: Path) -> bool:
+    try:
+        with Simulator.open(runtime_dir) as simulator:
+            return bool(simulator.list())
+    except SimulatorError:  # no file, or one of another version, which the daemon replaces
+        return False
 
 
 def find_runtime_dir() -> Path:

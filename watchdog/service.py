@@ -13,7 +13,7 @@ import os
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -100,6 +100,7 @@ class WatchdogSettings:
     driver_environment: Mapping[str, str] = field(default_factory=dict)  # added for the NVML children only
     has_gpus: bool = True  # otherwise NVML is never loaded, and only heartbeats are monitored
     repair_socket: Path | None = None
+    gpus_exist: Callable[[], bool] = lambda: True  # simulated GPUs exist only once a daemon has created them
 
 
 class WatchdogService:
@@ -227,9 +228,11 @@ class WatchdogService:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FIRST_BINDINGS_TIMEOUT_S):
                 await self._first_fetch_done.wait()
+        uses_nvml = False
         while True:
             now = time.monotonic()
-            if self._settings.has_gpus:
+            uses_nvml = uses_nvml or (self._settings.has_gpus and self._settings.gpus_exist())
+            if uses_nvml:
                 self._nvml.tick(now)
                 self._init_check.tick(now, driver_healthy=self._nvml.is_healthy)
             self._event_coverage.update(self._nvml.listening, self._nvml.present, now)
@@ -246,7 +249,7 @@ class WatchdogService:
                 self._write_status(status)
                 self._summary = summarize_status(status)
             nvml_responded = self._nvml.has_gpu_list or self._nvml.driver_error is not None
-            ready = nvml_responded or not self._settings.has_gpus or now - started_at > DRIVER_READY_TIMEOUT_S
+            ready = nvml_responded or not uses_nvml or now - started_at > DRIVER_READY_TIMEOUT_S
             self._notifier.tick(lambda: self._summary, serving=ready)
             await asyncio.sleep(max(0.0, now + TICK_INTERVAL_S - time.monotonic()))
 
