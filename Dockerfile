@@ -4,6 +4,7 @@
 #   docker build --target cpu -t elastic-daemon:0.5.0-cpu .
 #
 # To use a package mirror, add `--secret id=pip,src=pip.conf`. The file does not enter the image.
+# The target cpu also needs PyTorch's CPU index, or a mirror of it in `--build-arg TORCH_INDEX_URL=`.
 
 # Replaces the base of the chosen target. Add a digest to pin it.
 ARG BASE

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Final
 
+from elastic_daemon.resources import locate_pages
+
 NETWORK_DOWN_ERRNOS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
 """Socket errors that occur while the network is not up yet."""
 
@@ -33,6 +35,9 @@ class ElasticError(Exception):
     exit_code = 1
     shard = 0
     """The TP rank on which the error occurred."""
+
+    def __str__(self) -> str:
+        return locate_pages(super().__str__())
 
 
 class ConfigError(ElasticError):
@@ -87,7 +92,7 @@ class ControlClosed(ElasticError):
 
 def missing_engine_error(error: ImportError) -> ConfigError:
     return ConfigError(
-        f"vLLM or torch cannot be imported ({error}). Install the daemon with its extra [cpu], or [cuda] for NVIDIA "
+        f"vLLM or torch cannot be imported ({error}). Run `elastic-install cuda`, or `elastic-install cpu` without "
         f"GPUs: see docs/reference/compatibility.md#software"
     )
 

@@ -10,7 +10,7 @@
 # DEVICE      cuda, or cpu for an environment and settings that serve the bundled model without GPUs
 # PYTHON      the Python that creates it (the version in .python-version, or else python3)
 #
-# This only copies files. It prints the remaining steps.
+# `make install` and `elastic-install services` run this. It only copies files. It prints the remaining steps.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -94,29 +94,26 @@ put_documents() {
   while IFS= read -r file; do put 0644 "$file" "$DOCDIR/$file"; done < <(find "${DOCUMENTS[@]}" -type f)
 }
 
-# Remove whole directories, so that no page of an earlier version remains. deploy.md and watchdog.md are such pages.
+# Remove whole directories, so that no page of an earlier version remains.
 remove_documents() {
   local name
-  for name in "${DOCUMENTS[@]}" deploy.md watchdog.md; do rm -rf "$DESTDIR$DOCDIR/$name"; done
+  for name in "${DOCUMENTS[@]}"; do rm -rf "$DESTDIR$DOCDIR/$name"; done
+}
+
+# uv and pyenv install Python in a home directory by default.
+require_visible() {
+  case "$(realpath -m "$1")" in
+    /root/* | /home/*) fail "$1 is in a home directory, which the services cannot read: $2" ;;
+  esac
 }
 
 make_venv() {
   local base
   base=$("$PYTHON" -I -c 'import os, sys; print(os.path.realpath(sys._base_executable))') ||
     fail "$PYTHON does not run: install Python 3.12 to $(<.python-version), or name it with PYTHON="
-  # uv and pyenv install there by default.
-  if [[ "$base" == /root/* || "$base" == /home/* ]]; then
-    fail "$base is in a home directory, which the services cannot read: name another Python with PYTHON="
-  fi
-  if [[ "$DEVICE" == cpu ]]; then
-    install -d "$DESTDIR${OWN_VENV%/*}"
-    PYTHON="$base" bash scripts/setup.sh "$DESTDIR$OWN_VENV"
-    rm "$DESTDIR$OWN_VENV/.setup-stamp" # the next run copies the source again
-    return
-  fi
-  "$PYTHON" -I -m venv "$DESTDIR$OWN_VENV"
-  "$DESTDIR$OWN_VENV/bin/python" -I -m pip --disable-pip-version-check --no-input install \
-    -c requirements/cuda.txt ".[cuda]"
+  require_visible "$base" "name another Python with PYTHON="
+  install -d "$DESTDIR${OWN_VENV%/*}"
+  PYTHON="$base" bash scripts/setup.sh "$DESTDIR$OWN_VENV" "$DEVICE"
 }
 
 settings() {
@@ -128,7 +125,11 @@ settings() {
 install_all() {
   local unit venv="${VENV:-$OWN_VENV}" runnable="${VENV:-$DESTDIR$OWN_VENV}"
   if [[ -z "${VENV:-}" ]]; then make_venv; fi
-  [[ -n "$DESTDIR" || -x "$venv/bin/python" ]] || fail "$venv has no bin/python: name an environment with VENV="
+  if [[ -z "$DESTDIR" ]]; then
+    require_visible "$venv" "install the daemon in another environment, such as /opt/elastic"
+    [[ -x "$venv/bin/python" ]] || fail "$venv has no bin/python: name an environment with VENV="
+    require_visible "$(realpath "$venv/bin/python")" "create $venv with another Python"
+  fi
   put_program elastic-daemon elastic_daemon.cli "$venv"
   put_program elastic-watchdog watchdog.cli "$venv"
   put_completions elastic-daemon elastic_daemon.cli "$runnable"

@@ -79,7 +79,9 @@ class SystemdContainer:
     url = "http://127.0.0.1:8000"
     """The daemon's address, reachable inside `network()`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, installed: bool = True) -> None:
+        """Without `installed`, it has only the source in /opt/source, and an environment for it in /opt/venv."""
+        self._installed = installed
         parent = _cgroup()
         assert parent is not None
         self._cgroup = parent / f"elastic-{os.getpid()}"
@@ -101,8 +103,9 @@ class SystemdContainer:
             self._unshare = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
             wait_until(self._is_up, 30, "systemd is running")
-            self.run("systemd-sysusers", "/usr/local/lib/sysusers.d/elastic-daemon.conf")
-            self.run("systemd-tmpfiles", "--create", "/usr/local/lib/tmpfiles.d/elastic-daemon.conf")
+            if self._installed:
+                self.run("systemd-sysusers", "/usr/local/lib/sysusers.d/elastic-daemon.conf")
+                self.run("systemd-tmpfiles", "--create", "/usr/local/lib/tmpfiles.d/elastic-daemon.conf")
         except BaseException:
             self._power_off()
             raise
@@ -124,11 +127,13 @@ class SystemdContainer:
         (venv / "pyvenv.cfg").write_text("home = /opt/python/bin\ninclude-system-site-packages = false\n")
         build_libraries()  # the service cannot build the simulated driver: its files are read-only
         shutil.copytree(build_dir().parent, venv / build_dir().parent.relative_to(sys.prefix))
+        self._write(self._stage / "etc/systemd/system.conf", f"[Manager]\nDefaultEnvironment={LIBRARIES}\n")
+        if not self._installed:
+            return
         install = ["make", "--no-print-directory", "install", f"DESTDIR={self._stage}", "VENV=/opt/venv", "DEVICE=cpu"]
         subprocess.run(install, cwd=ROOT, check=True, capture_output=True)
         self._write(self._stage / "etc/elastic-daemon/elastic-daemon.toml", SETTINGS)
         self._write(self._stage / "etc/elastic-daemon/chat.jinja", "{{ messages[0].content }}")
-        self._write(self._stage / "etc/systemd/system.conf", f"[Manager]\nDefaultEnvironment={LIBRARIES}\n")
 
     @staticmethod
     def _write(path: Path, text: str) -> None:

@@ -11,6 +11,7 @@ import structlog
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError, StartError, explain_import_errors
+from elastic_daemon.resources import locate_pages
 from elastic_daemon.settings.schema import Device, default_device
 from elastic_daemon.vllm_compat import devices
 from elastic_daemon.vllm_compat.error_messages import summarize_error
@@ -51,7 +52,7 @@ def import_engine(*, gpuless: bool = False) -> None:
     logging.getLogger("vllm.utils.import_utils").setLevel(logging.ERROR)
     check_version()  # first, because the imports below fail obscurely with another vLLM version
     if hidden := hide_broken_packages():
-        hint = "only multimodal models need them: see docs/features/multimodal.md"
+        hint = locate_pages("only multimodal models need them: see docs/features/multimodal.md")
         log.info("optional_packages_unusable", errors=hidden, hint=hint)
     if gpuless:
         from elastic_daemon.vllm_compat.imports.gpuless import use_gpuless_platform

@@ -10,12 +10,10 @@ import pytest
 
 from tests.e2e.cluster import Cluster
 from tests.e2e.vllm_clients import assert_client_works
-from tests.support.documents import ROOT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 BIN_DIR = Path(sys.executable).parent
-TORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 CLIENTS = ("chat", "complete", "bench")
 DRILL = ("drill", "--ranks", "2", "--streams", "4", "--json")
 
@@ -72,32 +70,3 @@ def test_drill_on_a_read_only_file_system(socket_dir):
     prefix = ("unshare", "--mount", "sh", "-ec", script, "sh", socket_dir, Path(sys.prefix, "lib", "elastic-watchdog"))
     run(*prefix, BIN_DIR / "elastic-daemon", *DRILL, "--runtime-dir", socket_dir, cwd="/")
     assert not os.listdir(socket_dir)
-
-
-@pytest.mark.timeout(3600)
-def test_pip_installs_a_working_daemon(socket_dir):
-    """Download 1 GB, and install the last commit: from a git URL with its dependencies, and then from a wheel."""
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    options, bin_dir = {"cwd": socket_dir, "env": env}, socket_dir / "venv" / "bin"
-    run(sys.executable, "-m", "venv", bin_dir.parent, **options)
-    pip, source = bin_dir / "pip", f"git+file://{ROOT}"
-    # As in scripts/setup.sh, PyTorch's index is used only if pip's configured indexes lack the CPU build.
-    probe = [pip, "install", "--dry-run", "--no-deps", "torch==2.13.0+cpu"]
-    has_torch = subprocess.run(probe, capture_output=True, check=False, **options).returncode == 0
-    index = () if has_torch else ("--extra-index-url", os.environ.get("TORCH_INDEX_URL") or TORCH_CPU_INDEX)
-    drill = (bin_dir / "elastic-daemon", *DRILL, "--runtime-dir", socket_dir / "none")
-    try:
-        run(pip, "install", f"elastic-ep-daemon[cpu] @ {source}", *index, **options)
-        run(*drill, **options)
-
-        run(pip, "wheel", "--no-deps", source, **options)
-        run(pip, "uninstall", "--yes", "elastic-ep-daemon", **options)
-        assert not list(bin_dir.parent.glob("lib/*/site-packages/elastic*")) and (bin_dir / "vllm").exists()
-        (wheel,) = socket_dir.glob("*.whl")
-        run(pip, "install", f"{wheel}[cpu]", *index, **options)
-        run(*drill, **options)
-        with Cluster(socket_dir / "run", "--data-parallel-size", "2") as daemon:
-            for command in CLIENTS:
-                assert_client_works(command, bin_dir, daemon.url, socket_dir, env)
-    finally:
-        run("rm", "-rf", bin_dir.parent, cwd=socket_dir)

@@ -23,6 +23,7 @@ LAYERS = (
     {"controller", "settings", "patches"},
     {"checkpoint"},
     {"controller/placement", "errors", "concurrency"},
+    {"resources"},
 )
 """From top to bottom. Each folder or file imports only from lower layers."""
 

@@ -48,8 +48,8 @@ def get_replies(site: Path, *requests: ToZygote) -> list[FromZygote | None]:
     ("vllm", "message"),
     [
         ("__version__ = '0.1.0+cpu'", rf"vLLM {V0_32} .* has 0\.1\.0\+cpu"),
-        ("raise ModuleNotFoundError(\"No module named 'vllm'\")", r"No module named 'vllm'.*\[cpu\].*\[cuda\]"),
-        (f"__version__ = '{V0_32}'", r"'vllm' is not a package.*\[cpu\]"),
+        ("raise ModuleNotFoundError(\"No module named 'vllm'\")", r"No module named 'vllm'.*elastic-install cuda"),
+        (f"__version__ = '{V0_32}'", r"'vllm' is not a package.*elastic-install cpu"),
     ],
     ids=["another version", "not installed", "incomplete"],
 )
