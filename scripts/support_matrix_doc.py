@@ -14,7 +14,7 @@ from scripts.generated_page import page, paragraph, table, write_or_check  # noq
 SOURCE = ROOT / "scripts" / "support_matrix.toml"
 TARGET = ROOT / "docs" / "reference" / "support-matrix.md"
 
-STATUSES = ("supported", "experimental", "refused")
+STATUSES = ("accepted", "experimental", "refused")
 """What the daemon does on GPUs, from least to most restricted."""
 CELL_STATES = ("tested", "simulated", "not run", "refused", "n/a")
 MANUAL_RUN = "manual run"
@@ -37,8 +37,12 @@ features take turns, most with vLLM 0.32, and `make test-all` runs the others. G
 some predate later changes to the code.
 `scripts/support_matrix.toml` names the tests and commands behind each row.
 
-The *status* is what the daemon does on GPUs. *Supported* is accepted and has run somewhere, perhaps only on CPU.
-*Untested* is accepted, but has run nowhere. *Experimental* needs `--experimental`.
+| on GPUs | meaning |
+|---|---|
+| supported | The daemon accepts it, and a real GPU has run it, as far as the row's GPU columns say. |
+| untested | The daemon accepts it, but no real GPU has run it. The row shows whether it has run on CPU. |
+| experimental | It needs `--experimental`. |
+| refused | The daemon does not start with it. |
 
 | column | setup |
 |---|---|
@@ -85,7 +89,7 @@ class Row:
     """One row of the matrix. The data file describes the fields."""
 
     title: str
-    status: str = "supported"
+    status: str = "accepted"
     cpu: str = "not run"
     one_gpu: str = "not run"
     multi_gpu: str = "not run"
@@ -107,8 +111,10 @@ class Row:
 
     @property
     def shown_status(self) -> str:
-        """What the daemon accepts is called supported only if it has run somewhere."""
-        return "untested" if self.status == "supported" and not has_run(*self.cells) else self.status
+        """What the daemon accepts is called supported only if a GPU has run it."""
+        if self.status != "accepted":
+            return self.status
+        return "supported" if has_run(self.one_gpu, self.multi_gpu) else "untested"
 
 
 def has_run(*cells: str) -> bool:
@@ -129,7 +135,7 @@ def _section(section: str, rows: Sequence[Row]) -> Iterator[str]:
     title, intro = SECTIONS[section]
     yield f"## {title}"
     yield paragraph(intro)
-    columns = ("status", "CPU", "one GPU", "several GPUs", "several nodes")
+    columns = ("on GPUs", "CPU", "one GPU", "several GPUs", "several nodes")
     if section == "families":
         yield table(
             ("family", *columns, "TP"),

@@ -83,7 +83,7 @@ def run_gate(options, architecture, *, experimental, transformers_backend=False)
 
 
 def gate_status(options, architecture="Qwen3MoeForCausalLM", **model):
-    for status, experimental in (("supported", False), ("experimental", True)):
+    for status, experimental in (("accepted", False), ("experimental", True)):
         try:
             run_gate(options, architecture, experimental=experimental, **model)
         except ConfigError:
@@ -93,7 +93,7 @@ def gate_status(options, architecture="Qwen3MoeForCausalLM", **model):
 
 
 def test_every_restricted_row_is_checked_against_the_gate():
-    restricted = [row for row in ALL_ROWS if row.status != "supported"]
+    restricted = [row for row in ALL_ROWS if row.status != "accepted"]
     assert restricted
     assert [row.title for row in restricted if not (row.options or row.method or row.architecture)] == []
 
@@ -104,7 +104,7 @@ def test_every_combination_of_options_has_the_status_of_its_most_restricted_row(
     for options in (set(chosen) for size in range(len(OPTIONS) + 1) for chosen in combinations(OPTIONS, size)):
         select_version(options)
         statuses = [row.status for row in OPTION_ROWS if options >= set(row.options)]
-        documented = max(statuses, key=STATUSES.index, default="supported")
+        documented = max(statuses, key=STATUSES.index, default="accepted")
         if (actual := gate_status(options)) != documented:
             mismatches[" ".join(sorted(options))] = documented, actual
     assert mismatches == {}
@@ -118,7 +118,7 @@ def test_tensor_parallelism_of_each_architecture(row, select_version):
         gate_status({"tp", "several-ranks"}, row.architecture, transformers_backend=backend)
         for backend in (False, True)
     }
-    assert ("supported" not in statuses) == (row.tensor_parallel == "experimental")
+    assert ("accepted" not in statuses) == (row.tensor_parallel == "experimental")
 
 
 @pytest.mark.parametrize("row", [row for row in ROWS["formats"] if row.method], ids=lambda row: row.title)
@@ -127,7 +127,7 @@ def test_status_of_each_weight_format(row, select_version):
     stored = SimpleNamespace(quantization_config=None if "online" in row.options else {"quant_method": row.method})
     config = SimpleNamespace(model_config=SimpleNamespace(quantization=row.method, model_arch_config=stored))
     try:
-        status = "experimental" if _untested_quantization(config, "cuda") else "supported"
+        status = "experimental" if _untested_quantization(config, "cuda") else "accepted"
     except ConfigError:
         status = "refused"
     assert status == row.status
@@ -137,9 +137,9 @@ def test_status_of_each_weight_format(row, select_version):
 
 
 def test_all_weight_formats_are_listed():
-    supported = [row for row in ROWS["formats"] if row.status == "supported"]
-    assert {row.method for row in supported if row.method} == TESTED_QUANT_FORMATS
-    assert {name for row in supported for name in row.checkpoints} == FORMATS.keys()
+    accepted = [row for row in ROWS["formats"] if row.status == "accepted"]
+    assert {row.method for row in accepted if row.method} == TESTED_QUANT_FORMATS
+    assert {name for row in accepted for name in row.checkpoints} == FORMATS.keys()
 
 
 def test_model_families_match_the_tests():

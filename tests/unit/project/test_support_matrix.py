@@ -31,13 +31,13 @@ def test_results_have_evidence(row):
     assert row.gpu_evidence or not has_run(row.one_gpu, row.multi_gpu)
 
 
-def test_the_page_calls_a_row_supported_only_if_it_has_run():
+def test_the_page_calls_a_row_supported_only_if_a_gpu_has_run_it():
     table_rows = [line.strip("| ").split(" | ") for line in render().splitlines() if line.startswith("| ")]
     accepted = [cells for cells in table_rows if cells[1] in ("supported", "untested")]
-    assert len(accepted) == sum(row.status == "supported" for rows in ROWS.values() for row in rows)
-    for title, status, *cells in accepted:
-        ran = any(cell.startswith(("tested", "simulated")) for cell in cells[:4])
-        assert status == ("supported" if ran else "untested"), title
+    assert len(accepted) == sum(row.status == "accepted" for rows in ROWS.values() for row in rows)
+    for title, status, _, one_gpu, multi_gpu, *_ in accepted:
+        ran_on_gpu = one_gpu.startswith("tested") or multi_gpu.startswith("tested")
+        assert status == ("supported" if ran_on_gpu else "untested"), title
 
 
 @each_row
