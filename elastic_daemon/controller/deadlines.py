@@ -28,8 +28,8 @@ class Deadline(StrEnum):
     GPU_PROBATION = "the probation of a GPU"
     JOIN = "ranks to join"
     QUIESCE = "ranks to finish their step"
-    FENCE = "ranks to park"
-    FIRST_PARKED = "any rank to park"
+    FENCE = "ranks to abort their step"
+    FIRST_PARKED = "any rank to abort its step"
     REGROUP = "ranks to regroup"
     REGROUP_RETRY = "the backoff before the next regroup"
     PROBE = "nodes to probe their links"
@@ -127,7 +127,7 @@ class Deadlines:
         return tuple(due)
 
     def describe(self, now: float) -> str:
-        """List the deadlines, earliest first, in the form "ranks to park: 0, 3 (1.2 s left)"."""
+        """List the deadlines, earliest first, in the form "ranks to regroup: 0, 3 (1.2 s left)"."""
         parts = []
         for kind, by_rank in self._by_kind.items():
             ranks = ", ".join(str(rank) for rank in sorted(by_rank) if rank != NO_RANK)
