@@ -5,6 +5,8 @@ It prints one JSON object:
 - `balanced`: EPLB is enabled. `tables`: the number of layers that route through an EPLB table.
 - `alone`, `with_peer`: the tokens that each layer's experts get in a step of eight, in groups of one and two.
 - `late`: how many vLLM modules it imported despite preloading, and whether it replaced kernels again.
+- `damage`: the names in the report of an injected fault, and the tensors in which the weight check then finds it.
+- `shared_state`: the digest that a light start must reproduce, of this model and of a quantized one.
 """
 
 import importlib
@@ -12,15 +14,18 @@ import json
 import sys
 from typing import Any
 
+import torch
 from vllm.v1.engine.core import EngineCore
 
 from elastic_daemon.controller.placement import initial
+from elastic_daemon.rank.fault_injection import _corrupt
 from elastic_daemon.rank.preload import preload_for_ranks
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.accept_or_refuse import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
+from elastic_daemon.wire.corruption_fault import Corruption
 
 TOKENS = 8
 KERNELS = "vllm.v1.sample.rejection_sampler"
@@ -33,7 +38,7 @@ def main(model: str, scratch_dir: str, max_ranks: str) -> None:
     preload_for_ranks(deployment.config)
     kernels = importlib.import_module(KERNELS) if VLLM.has_runner_v1 else None
     modules, kernel = set(sys.modules), getattr(kernels, "expand_kernel", None)
-    plan = RankPlan(0, (0,), deployment.slots, scratch_dir)
+    plan = RankPlan(0, (0,), deployment.slots, scratch_dir, integrity_checks=True)
     executor: Any = EngineCore(build_rank_config(deployment.config, plan), LocalExecutor, False).model_executor
     late = [name for name in sys.modules.keys() - modules if name.startswith("vllm")]
     worker = get_driver_worker(executor)
@@ -50,7 +55,24 @@ def main(model: str, scratch_dir: str, max_ranks: str) -> None:
     }
     if int(max_ranks) > 1:
         result["with_peer"] = _step(worker, 2, deployment, seen)
+    result["damage"] = _inject_and_find_damage(worker)
+    if int(max_ranks) > 1:
+        result["shared_state"] = [worker.get_layout().shared_state, _get_state_if_quantized(worker, layers[0])]
     print(json.dumps(result))
+
+
+def _inject_and_find_damage(worker: Any) -> dict[str, Any]:
+    checker = worker.start_weight_checks({})
+    injection = _corrupt(worker, Corruption(layer=1))
+    return {"injected": injection.tensors, "found": checker.find_damage().tensors}
+
+
+def _get_state_if_quantized(worker: Any, layer: Any) -> str:
+    """No CPU kernel has packed FP4 state, so add some. torch cannot convert it to float32."""
+    worker.vllm_config.model_config.quantization = "mxfp4"
+    layer.routed_experts.register_buffer("packed", torch.ones(4, dtype=torch.uint8).view(torch.float4_e2m1fn_x2))
+    del worker.shard_layout  # cached
+    return worker.get_layout().shared_state
 
 
 def _counting(apply: Any, seen: list[int]) -> Any:

@@ -23,15 +23,33 @@ def build_rank(scratch: Path, max_ranks: int) -> dict[str, Any]:
     return result
 
 
-def test_rank_that_stays_alone_runs_without_eplb(tmp_path: Path) -> None:
-    assert build_rank(tmp_path, 1) == {"balanced": False, "tables": 0, "alone": [TOKENS] * LAYERS}
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return build_rank(tmp_path_factory.mktemp("alone"), 1)
 
 
-def test_rank_that_started_alone_exchanges_tokens_with_a_peer(tmp_path: Path) -> None:
-    result = build_rank(tmp_path, 2)
-    assert result == {
-        "balanced": True,
-        "tables": LAYERS,
-        "alone": [TOKENS] * LAYERS,
-        "with_peer": [2 * TOKENS] * LAYERS,
-    }
+@pytest.fixture(scope="module")
+def growing(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return build_rank(tmp_path_factory.mktemp("growing"), 2)
+
+
+def test_rank_that_stays_alone_runs_without_eplb(alone: dict[str, Any]) -> None:
+    assert (alone["balanced"], alone["tables"], alone["alone"]) == (False, 0, [TOKENS] * LAYERS)
+
+
+def test_rank_that_started_alone_exchanges_tokens_with_a_peer(growing: dict[str, Any]) -> None:
+    assert (growing["balanced"], growing["tables"]) == (True, LAYERS)
+    assert (growing["alone"], growing["with_peer"]) == ([TOKENS] * LAYERS, [2 * TOKENS] * LAYERS)
+
+
+@pytest.mark.parametrize("rank", ["alone", "growing"])
+def test_injected_fault_names_what_the_weight_check_finds(rank: str, request: pytest.FixtureRequest) -> None:
+    """The drill compares the two, and the names of expert tensors differ with and without EPLB."""
+    damage = request.getfixturevalue(rank)["damage"]
+    assert damage["injected"] and all(".layers.1." in name for name in damage["injected"])
+    assert damage["found"] and all(name.startswith(tuple(damage["injected"])) for name in damage["found"]), damage
+
+
+def test_shared_state_is_hashed_only_if_a_light_start_is_possible(growing: dict[str, Any]) -> None:
+    unquantized, quantized = growing["shared_state"]
+    assert unquantized and not quantized

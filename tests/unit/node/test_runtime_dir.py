@@ -18,8 +18,6 @@ from elastic_daemon.errors import StartError
 from elastic_daemon.node.runtime.directory import MAX_SOCKET_PATH_BYTES, RuntimeDir, http_socket_path
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.files import FALLBACK_HOME, SOCKET_NAMES
-from elastic_daemon.node.weight_digests import DigestCache
-from elastic_daemon.settings.schema import BUNDLED_MODEL
 
 pytestmark = pytest.mark.long
 
@@ -57,7 +55,6 @@ def test_files_are_private_and_removed_on_close(tmp_path: Path) -> None:
     for name in ("scratch/torch-12", "scratch/lifeline-3", "experts/0-1.expert", "experts/.rank-2-0.tmp"):
         (path / name).touch()
     (path / "scratch" / "lifeline-3-1").touch()  # a TP worker's
-    DigestCache(path / "scratch").get(str(BUNDLED_MODEL / "model.safetensors"))
     with listening(path / "http.sock"):
         directory.close()
     assert names(path.parent) == []

@@ -9,6 +9,7 @@ import pytest
 from elastic_daemon.checkpoint.safetensors_io import read_safetensors_header
 from elastic_daemon.controller.experts.weights import describe_difference
 from elastic_daemon.node import weight_digests
+from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.node.weight_digests import DigestCache, hash_weight_file
 from elastic_daemon.node.weight_hashing import WeightHasher
 from elastic_daemon.settings.schema import BUNDLED_MODEL
@@ -68,3 +69,13 @@ async def test_node_reports_other_contents_until_they_are_restored(weights, tmp_
     assert "truncated" in await hasher.find_error(cache, weights.parent)
     shutil.copyfile(BUNDLED_MODEL / NAME, weights)
     assert await hasher.find_error(cache, weights.parent) is None
+
+
+def test_stopped_daemon_leaves_no_digests(weights, socket_dir):
+    runtime = RuntimeDir(socket_dir / "run")
+    runtime.initialize()
+    before = set(os.listdir(runtime.scratch))
+    DigestCache(runtime.scratch).get(str(weights))
+    assert set(os.listdir(runtime.scratch)) > before
+    runtime.close()
+    assert not list(socket_dir.iterdir())
