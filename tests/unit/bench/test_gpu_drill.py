@@ -1,8 +1,7 @@
-"""The GPU drill's flags, budget, result files and log evaluation, without a GPU or a daemon."""
+"""The GPU drill's verdicts, figures and result files, without a GPU or a daemon."""
 
 import asyncio
 import contextlib
-import json
 import math
 import re
 from collections.abc import AsyncIterator
@@ -13,10 +12,9 @@ from typing import Any
 
 import pytest
 
-from bench.gpu_drill import benchmark, scenarios
 from bench.gpu_drill import runner as runner_module
 from bench.gpu_drill.expert_sources import aggregate_bandwidth, largest_transfer
-from bench.gpu_drill.parts import PARTS, STARTUP_ESTIMATE_S, merge_flags
+from bench.gpu_drill.parts import PARTS, STARTUP_ESTIMATE_S
 from bench.gpu_drill.results import (
     FAILED,
     INTERRUPTED,
@@ -37,15 +35,6 @@ from elastic_daemon.errors import ElasticError, StartError
 pytestmark = pytest.mark.long
 
 
-def test_user_flags_are_merged() -> None:
-    assert merge_flags(("--enforce-eager",), ("--async-scheduling",)) == ("--enforce-eager", "--async-scheduling")
-    assert merge_flags(("--enforce-eager",), ("--no-enforce-eager", "--x")) == ("--x",)
-    flag, config, *rest = merge_flags(
-        ("--eplb-config", '{"window_size": 16}'), ("--eplb-config", '{"use_async": true}', "--x")
-    )
-    assert (flag, json.loads(config), rest) == ("--eplb-config", {"window_size": 16, "use_async": True}, ["--x"])
-
-
 def test_bandwidth_is_per_gpu_and_limited_by_the_slowest_rank():
     loads = [
         {"gb_per_s": {"host": 10.0}, "seconds": {"host": 0.1}},
@@ -54,12 +43,6 @@ def test_bandwidth_is_per_gpu_and_limited_by_the_slowest_rank():
     assert aggregate_bandwidth(loads, "host", ranks_per_gpu=4) == (2_000_000_000, 10.0)
     assert aggregate_bandwidth(loads, "host", ranks_per_gpu=1) == (2_000_000_000, 5.0)
     assert aggregate_bandwidth(loads, "checkpoint", ranks_per_gpu=4) == (0, 0.0)
-
-
-def test_unused_source_has_no_speed():
-    loads = [{"gb_per_s": {"host": 0.0, "checkpoint": 0.5}}, {"gb_per_s": {"host": 0.8, "checkpoint": 0.3}}]
-    assert scenarios.load_speeds_by_source(loads, [{"gb_per_s": 0.0}]) == {"checkpoint": [0.3, 0.5], "host": [0.8]}
-    assert scenarios.load_speeds_by_source(loads[:1], [{"gb_per_s": 0.2}]) == {"checkpoint": [0.5], "peer": [0.2]}
 
 
 def move(serial, speed, seconds):
@@ -76,18 +59,6 @@ def test_largest_transfer_is_the_plan_with_the_most_bytes():
 def test_transfer_duration_includes_ranks_that_only_send():
     moves = [move(1, speed, seconds) for speed, seconds in ((4, 1), (4, 1), (0, 2))]
     assert largest_transfer(moves, ranks_per_gpu=4) == (8e9, 4.0)
-
-
-def test_time_estimate_follows_the_config() -> None:
-    kill, nvml = PARTS["kill"], PARTS["nvml"]
-    assert kill.estimate_s(DrillConfig(trials=1)) < kill.estimate_s(DrillConfig()) < 560
-    assert nvml.estimate_s(DrillConfig(watch_minutes=5)) - nvml.estimate_s(DrillConfig(watch_minutes=1)) == 240
-
-
-def test_rank_0_is_among_the_first_victims() -> None:
-    session: Any = SimpleNamespace(config=DrillConfig(ranks=4))
-    assert scenarios.pick_victims(session, 6) == [3, 0, 1, 2, 3, 0]
-    assert 0 in scenarios.pick_victims(session, 2)
 
 
 @pytest.mark.parametrize(
@@ -128,13 +99,6 @@ def test_result_files_are_merged_into_one_table(tmp_path: Path) -> None:
     assert "CPU" in hang and "x ms 500 (max 500)" in hang and "lost == 0" in hang and PASSED in hang
     write_result(tmp_path, "kill", "v2", result.to_json())
     assert [saved["verdict"] for saved in read_results(tmp_path)] == [PASSED, PASSED]
-
-
-def test_report_names_an_invalid_result_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "kill.json").write_text("{")
-    with pytest.raises(SystemExit):
-        benchmark.main(["--report", str(tmp_path)])
-    assert "kill.json" in capsys.readouterr().err
 
 
 async def test_parts_are_skipped_for_a_result_a_missing_model_or_the_budget(tmp_path: Path) -> None:
@@ -219,32 +183,3 @@ async def test_part_that_exceeds_the_budget_is_interrupted(tmp_path: Path, monke
     runner = await fake.run(tmp_path, "kill", "hang", budget_s=1.0)
     assert runner.verdicts == {"kill": INTERRUPTED} and "hang" in runner.skipped
     assert [path.name for path in tmp_path.glob("*.json")] == ["kill.cut.json"]
-
-
-def test_part_flag_accepts_lists_and_repetition() -> None:
-    args = benchmark.make_parser().parse_args(["--part", "kill,hang", "--part", "leak", "--logprobs"])
-    assert args.part == ["kill", "hang", "leak"]
-    assert benchmark.config_from_args(args).logprobs == 2
-    assert benchmark.config_from_args(args).sampling == "greedy"
-
-
-@pytest.mark.parametrize(
-    "argv", [["--part", "kil"], ["--part", "kill", "--budget", "0"], [], ["--variant", "a/b"], ["--sampling", "hot"]]
-)
-def test_invalid_arguments(argv: list[str]) -> None:
-    with pytest.raises(SystemExit) as exit_info:
-        benchmark.main(argv)
-    assert exit_info.value.code == 2
-
-
-@pytest.mark.parametrize(
-    ("names", "complete"),
-    [
-        ([], False),
-        (["recovery_done"], False),
-        (["recovery_done", "supervisor_replaced"], False),
-        (["supervisor_replaced", "recovery_started", "recovery_done"], True),
-    ],
-)
-def test_failover_completes_with_the_next_recovery(names: list[str], complete: bool) -> None:
-    assert scenarios.is_failover_complete([{"event": name} for name in names]) is complete

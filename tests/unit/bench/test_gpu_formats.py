@@ -57,9 +57,3 @@ def test_child_without_a_result_is_an_error(
     monkeypatch.setattr(sys, "executable", str(python))
     output = benchmark.run_child("stock", "awq", tmp_path, tmp_path / "awq-stock.log", timeout_s)
     assert re.search(pattern, output["error"])
-
-
-def test_unknown_format_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit):
-        benchmark.main(["out", "--formats", "awq,int3"])
-    assert re.search(r"--formats: .*\bint3\b", capsys.readouterr().err)

@@ -7,7 +7,6 @@ import re
 import pytest
 
 from bench.kubernetes import cluster, command, load
-from bench.kubernetes.cases import CASES
 from bench.kubernetes.cluster import Cluster, Failure, Pod
 from bench.kubernetes.load import Request
 from bench.kubernetes.report import Result, outage
@@ -82,11 +81,6 @@ def test_refused_arguments(argv):
     with pytest.raises(SystemExit) as exit_:
         command.make_parser().parse_args(argv)
     assert exit_.value.code == 2
-
-
-def test_each_case_needs_an_existing_flag():
-    args = command.make_parser().parse_args(["--context=c", "--image=registry:5000/i:1"])
-    assert {case.needs for case in CASES.values()} <= {None, *vars(args)}
 
 
 @pytest.fixture

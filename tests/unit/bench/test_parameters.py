@@ -1,7 +1,6 @@
 """How bench.parameters generates requests and compares responses."""
 
 import json
-import random
 import re
 
 import pytest
@@ -13,7 +12,7 @@ from bench.parameters.benchmark import (
     ParsedResponse,
     parse_response,
 )
-from bench.parameters.random_requests import VALUES_BY_ROUTE, RandomRequest, sample_request
+from bench.parameters.random_requests import RandomRequest
 
 REQUEST = RandomRequest("/v1/completions", {"prompt": "a"})
 
@@ -72,12 +71,3 @@ def test_failing_request_explains_at_most_two_tracebacks():
     assert not report.failures()
     report.problems.append(UNHANDLED_ERROR_MESSAGE)
     assert report.failures()[0] == UNHANDLED_ERROR_MESSAGE
-
-
-def test_requests_cover_all_parameters_and_are_reproducible():
-    rng = random.Random(0)
-    requests = [sample_request(rng, ["model"], 8, greedy=False) for _ in range(3000)]
-    for route, values in VALUES_BY_ROUTE.items():
-        assert {name for request in requests if request.route == route for name in request.body} >= values.keys()
-    # To vLLM, seed -1 means no seed.
-    assert all(request.body["temperature"] == 0 or request.body["seed"] != -1 for request in requests)

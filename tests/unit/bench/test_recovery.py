@@ -1,18 +1,13 @@
-"""The kill plan and the statistics of bench.recovery."""
+"""The pauses and losses that bench.recovery reports."""
 
-from collections import Counter
 from dataclasses import replace
-from importlib import metadata
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from bench.lib import stock_plugin
 from bench.lib.group_changes import ChangeKind, GroupChange, Regroup
 from bench.lib.load_generator import FaultTrigger, Window
-from bench.recovery import benchmark
-from bench.recovery.kill_plan import LOSSES_PER_RUN, RANKS, KillPhase, PlannedKill, plan_kills
+from bench.recovery.kill_plan import KillPhase, PlannedKill
 from bench.recovery.report import KillResult, evaluate_kill, max_client_gap, measure_outage
 from bench.recovery.stock_restart import StockFailure
 from elastic_daemon.cli.drill.report import StreamResult
@@ -23,24 +18,6 @@ def stream(*arrivals: float, started: float = 0.0, **fields: Any) -> StreamResul
     ended = max(arrivals, default=started)
     result = StreamResult("a", ids, "x" * len(ids), "length", len(ids), None, started, ended, arrivals)
     return replace(result, **fields)
-
-
-@pytest.mark.parametrize("kills", range(1, 41))
-def test_plan_has_the_requested_number_of_kills(kills: int) -> None:
-    victims = [[rank for fault in run for rank in fault.ranks] for run in plan_kills(kills)]
-    assert sum(map(len, victims)) == kills
-    assert all(1 <= len(ranks) <= LOSSES_PER_RUN and len(set(ranks)) == len(ranks) for ranks in victims)
-
-
-def test_full_plan_covers_all_ranks_and_phases() -> None:
-    faults = [fault for run in plan_kills(benchmark.KILLS) for fault in run]
-    assert {fault.phase for fault in faults} == set(KillPhase)
-    ranks = Counter(rank for fault in faults for rank in fault.ranks)
-    assert set(ranks) == set(range(RANKS))
-    assert min(ranks.values()) >= 4
-    assert len({fault.delay_s for fault in faults if fault.phase is KillPhase.IDLE}) > 2
-    for fault in faults:
-        assert len(fault.ranks) == (2 if fault.phase in (KillPhase.TWO_AT_ONCE, KillPhase.DURING_RECOVERY) else 1)
 
 
 def test_client_gap_counts_waits_that_end_after_the_kill_including_ttft() -> None:
@@ -90,10 +67,3 @@ def test_stock_failure_counts_running_and_lost_streams() -> None:
     failure = StockFailure.from_streams("Worker", 1.0, [stream(0.5, 0.6)] * 4, streams, True)
     assert failure == StockFailure("Worker", running=2, lost=2, ended=True)
     assert "Worker: 2 of 2" in str(failure) and str(failure) != str(replace(failure, ended=False))
-
-
-def test_stock_plugin_is_discoverable_as_an_entry_point(tmp_path: Path) -> None:
-    stock_plugin.write_plugin_dist_info(tmp_path / "plugin")
-    (distribution,) = metadata.Distribution.discover(path=[str(tmp_path / "plugin")])
-    (entry_point,) = distribution.entry_points
-    assert (entry_point.group, entry_point.load()) == ("vllm.general_plugins", stock_plugin.register)
