@@ -91,7 +91,7 @@ def reserve_head_gpus(settings: Settings) -> None:
     try:
         distribution("ray")  # importing it would take a second
     except PackageNotFoundError as error:
-        raise ConfigError("--agents ray requires Ray: pip install 'elastic-ep-daemon[ray]'") from error
+        raise ConfigError("--agents ray requires Ray: pip install 'ray>=2.61,<3'") from error
     needed, ranks_per_unit = _count_head_units(settings)
     if not needed:
         return

@@ -81,13 +81,13 @@ def test_key_that_cannot_sign_is_refused_with_a_fix(tmp_path: Path) -> None:
         CertificateAuthority(path)
 
 
-def test_missing_ray_names_the_extra_to_install(key: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_ray_names_the_package_to_install(key: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(name: str) -> None:
         raise PackageNotFoundError(name)
 
     monkeypatch.setattr(sidecar, "distribution", missing)
     settings = Settings(hosts_listen=HEAD, local_ranks=2, hosts_key=key, agents="ray")
-    with pytest.raises(ConfigError, match=r"elastic-ep-daemon\[ray\]"):
+    with pytest.raises(ConfigError, match="pip install .ray"):
         sidecar.reserve_head_gpus(settings)
 
 
