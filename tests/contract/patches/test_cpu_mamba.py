@@ -1,15 +1,13 @@
-"""On CPU, Mamba-2 layers must not offer state checkpoints inside a step."""
+"""On CPU, a model with Mamba-2 layers caches the state of a prompt that is longer than a block."""
 
 import pytest
-from vllm.model_executor.layers.mamba.abstract import MambaBase
-from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
 
-from elastic_daemon.patches import cpu
+from tests.contract.patches.mamba_rank import TOKENS
+from tests.support import fork_server
 
 pytestmark = pytest.mark.contract
 
 
-def test_the_layer_falls_back_to_the_base_class_that_offers_none(undo_patches):
-    assert MambaMixer2.get_kv_cache_spec is not MambaBase.get_kv_cache_spec, "vLLM no longer needs the patch"
-    cpu.install()
-    assert MambaMixer2.get_kv_cache_spec is MambaBase.get_kv_cache_spec
+def test_long_prompt_gets_the_same_answer_from_the_prefix_cache(tmp_path):
+    answers = fork_server.run_for_json("tests.contract.patches.mamba_rank", str(tmp_path), timeout_s=280)
+    assert len(answers["computed"]) == TOKENS and answers["cached"] == answers["computed"]
