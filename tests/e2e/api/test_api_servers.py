@@ -1,7 +1,4 @@
-"""Several API server processes that share one request ledger.
-
-The tests share one daemon and run in order; the last one stops it.
-"""
+"""Several API server processes that share one request ledger."""
 
 import contextlib
 import os
@@ -34,10 +31,35 @@ def settings(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, settings) -> Iterator[Cluster]:
+def shared(tmp_path_factory: pytest.TempPathFactory, settings) -> Iterator[Cluster]:
     limits = ("--config", str(settings), "--max-num-queued-reqs", str(MOST_REQUESTS))
     with Cluster(tmp_path_factory.mktemp("api") / "run", *OPTIONS, *LONG_SHUTDOWN, *limits) as running:
         yield running
+
+
+@pytest.fixture
+def cluster(shared: Cluster) -> Cluster:
+    """The shared daemon, once it is idle and has replaced what another test killed."""
+    shared.wait_for(lambda: len(servers(shared)) == SERVERS, 60)
+    shared.wait_until_ok()
+    shared.wait_for(lambda: shared.active() == [0, 1] and shared.health()["in_flight"] == 0, 60)
+    return shared
+
+
+@pytest.fixture
+def reloaded(cluster: Cluster, settings) -> Iterator[None]:
+    """Lower `max-waiting` to 48 for one test."""
+
+    def reload(text):
+        before = len(cluster.events("reloaded"))
+        settings.write_text(text)
+        cluster.process.send_signal(signal.SIGHUP)
+        cluster.wait_for(lambda: any(event["applied"] for event in cluster.events("reloaded")[before:]))
+
+    original = settings.read_text()
+    reload("max-waiting = 48")
+    yield
+    reload(original)
 
 
 def servers(cluster: Cluster) -> list[int]:
@@ -73,7 +95,6 @@ def test_rank_kill_is_invisible_to_clients_of_all_servers(cluster: Cluster) -> N
     tokens = metric_total(cluster.url, GENERATED)
     assert_correct_output(cluster, lambda: cluster.kill(0), prompts=PROMPTS)
     assert metric_total(cluster.url, GENERATED) - tokens == len(PROMPTS) * TOKENS, "summed over all servers"
-    cluster.wait_for(lambda: cluster.active() == [0, 1], 60)
 
 
 def test_request_is_aborted_when_its_client_disconnects(cluster: Cluster) -> None:
@@ -84,7 +105,6 @@ def test_request_is_aborted_when_its_client_disconnects(cluster: Cluster) -> Non
 
 
 def test_batch_larger_than_the_shared_queue_is_refused(cluster: Cluster) -> None:
-    cluster.wait_until_ok()
     with httpx.Client(base_url=cluster.url, timeout=30) as client:
         response = client.post("/v1/completions", json={"model": "tiny-moe", "prompt": ["a"] * 65, "max_tokens": 1})
         assert response.status_code == 400
@@ -99,24 +119,24 @@ def test_vllm_request_limit_applies_across_servers(cluster):
         assert httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=30).status_code == 503
         streams[0].close()
         cluster.wait_for(lambda: httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=30).is_success)
-    cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
 
 
 def test_other_servers_continue_when_one_dies(cluster: Cluster) -> None:
     before, front_end = servers(cluster), cluster.find_processes("front end")
-    cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
+    losses, replaced = len(cluster.events("requests_lost")), len(cluster.logged("api_server_replaced"))
+    total = cluster.control("/totals").json()["requests"]["lost"]
     with contextlib.ExitStack() as clients:
         streams = [clients.enter_context(long_stream(cluster, 500)) for _ in range(4 * SERVERS)]
         succeeded = metric_total(cluster.url, "vllm:request_success_total")
         os.kill(before[0], signal.SIGKILL)
-        [lost] = cluster.wait_for(lambda: cluster.events("requests_lost"))
+        [lost] = cluster.wait_for(lambda: cluster.events("requests_lost")[losses:])
         after = metric_total(cluster.url, "vllm:request_success_total")
         assert after >= succeeded, "Prometheus would read a decrease as a counter reset"
         assert 0 < lost["count"] == sum(map(is_truncated, streams)) < len(streams)
-    assert cluster.control("/totals").json()["requests"]["lost"] == lost["count"], "counted before any recovery"
+    assert cluster.control("/totals").json()["requests"]["lost"] == total + lost["count"], "counted before any recovery"
     assert_correct_output(cluster)
     assert cluster.find_processes("front end") == front_end
-    cluster.wait_for(lambda: len(cluster.logged("api_server_replaced")) == len(cluster.logged("api_server_ended")))
+    cluster.wait_for(lambda: len(cluster.logged("api_server_replaced")) > replaced)
 
 
 def test_sighup_to_all_processes_kills_none(cluster):
@@ -132,10 +152,7 @@ def test_sighup_to_all_processes_kills_none(cluster):
     assert others <= set(cluster.descendants())
 
 
-def test_replacement_servers_use_the_reloaded_settings(cluster, settings):
-    settings.write_text("max-waiting = 48")
-    cluster.process.send_signal(signal.SIGHUP)
-    cluster.wait_for(lambda: any(event["applied"] for event in cluster.events("reloaded")))
+def test_replacement_servers_use_the_reloaded_settings(cluster, reloaded):
     before, front_end = servers(cluster), cluster.find_processes("front end")
     tokens = metric_total(cluster.url, GENERATED)
     for pid in before:
@@ -146,11 +163,9 @@ def test_replacement_servers_use_the_reloaded_settings(cluster, settings):
     assert_correct_output(cluster, lambda: cluster.kill(1), prompts=PROMPTS)
     assert metric_total(cluster.url, GENERATED) - tokens == len(PROMPTS) * TOKENS
     assert cluster.find_processes("front end") == front_end
-    cluster.wait_for(lambda: cluster.active() == [0, 1], 60)
 
 
 def test_front_end_restarts_when_all_servers_die(cluster):
-    cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
     ranks, before, lost = [cluster.pid(rank) for rank in (0, 1)], servers(cluster), cluster.events("requests_lost")
     [front_end], [zygote] = cluster.find_processes("front end"), cluster.find_processes("zygote")
     os.kill(zygote, signal.SIGSTOP)  # so that no replacement starts before the last server has died
@@ -167,9 +182,9 @@ def test_front_end_restarts_when_all_servers_die(cluster):
     assert cluster.events("requests_lost") == lost, "no request was in flight"
 
 
-def test_stop_lets_running_requests_finish(cluster: Cluster) -> None:
-    lost = cluster.logged("requests_lost")
-    kill_and_wait_for_replacement(cluster, servers(cluster)[0])
-    assert_correct_output(cluster, cluster.process.terminate)
-    assert cluster.process.wait(30) == 0, "it exits after the last request, not at the timeout"
-    assert cluster.logged("requests_lost") == lost
+def test_stop_lets_running_requests_finish(tmp_path_factory: pytest.TempPathFactory) -> None:
+    with Cluster(tmp_path_factory.mktemp("stop") / "run", *OPTIONS, *LONG_SHUTDOWN) as cluster:
+        kill_and_wait_for_replacement(cluster, servers(cluster)[0])
+        assert_correct_output(cluster, cluster.process.terminate)
+        assert cluster.process.wait(30) == 0, "it exits after the last request, not at the timeout"
+        assert not cluster.logged("requests_lost")
