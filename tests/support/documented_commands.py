@@ -189,7 +189,6 @@ NOT_RUN = (
     (r"uv pip compile ", "the network, and uv"),
     (r"bash scripts/newer_vllm\.sh ", "a 500 MB download"),
     (r"uv python install ", "the network, and uv"),
-    (r"python3\.14 -m venv ~/elastic && source ", "a shell that then installs into the environment"),
     (r"curl .* -d @request\.json", "a published model that calls tools, or a multimodal one"),
     (r"curl .*load_lora_adapter ", "an adapter; tests/chaos/features/test_runtime_lora.py calls these routes"),
     (r"curl .* grep spec_decode_num", "a daemon with speculative decoding"),
