@@ -87,7 +87,7 @@ def test_missing_ray_names_the_package_to_install(key: Path, monkeypatch: pytest
 
     monkeypatch.setattr(sidecar, "distribution", missing)
     settings = Settings(hosts_listen=HEAD, local_ranks=2, hosts_key=key, agents="ray")
-    with pytest.raises(ConfigError, match="pip install .ray"):
+    with pytest.raises(ConfigError, match=r"pip install .ray"):
         sidecar.reserve_head_gpus(settings)
 
 
