@@ -53,7 +53,7 @@ fail() {
 # A space or a special character would need quoting in units and scripts.
 for path in "$PREFIX" "$SYSCONFDIR" "${VENV:-/}"; do
   [[ "$path" =~ ^/[A-Za-z0-9._/+@-]*$ ]] ||
-    fail "$path: give an absolute path of letters, digits and . _ + @ - only"
+    fail "$path: the services need an absolute path of letters, digits and . _ + @ - only"
 done
 
 put() { install -D -m "$1" "$2" "$DESTDIR$3"; }
@@ -66,7 +66,8 @@ put_rendered() {
 }
 
 # put_once MODE FILE TARGET: like put_rendered, but never overwrite an operator's file.
-put_once() { [[ -e "$DESTDIR$3" ]] || put_rendered "$@"; }
+# It reads FILE in either case, because the writer of a pipe would report an error.
+put_once() { if [[ -e "$DESTDIR$3" ]]; then cat "$2" >/dev/null; else put_rendered "$@"; fi; }
 
 # Write a wrapper, because the shebang of the environment's own script contains the staging path.
 put_program() {

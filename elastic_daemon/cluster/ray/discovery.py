@@ -115,7 +115,11 @@ def find_cluster_address() -> str:
 
 def _describe_node(resource: str) -> dict[str, object] | None:
     configured = os.environ.get("RAY_ADDRESS")
-    if find_spec("ray") is None or configured == "local":  # which asks Ray for a new instance on this node
+    if configured == "local":  # which asks Ray for a new instance on this node
+        return None
+    if find_spec("ray") is None:
+        if configured:
+            raise ConnectionError(f"RAY_ADDRESS is set, but {sys.prefix} has no Ray: install the cluster's version")
         return None
     import ray
 

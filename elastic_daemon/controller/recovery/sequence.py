@@ -2,7 +2,7 @@
 
     Fence -> all RankFenced -> plan the repair -> Regroup -> all RankRegrouped -> Publish, Resume -> FrontendSynced
 
-The first group skips the fence, because newly started ranks are already parked.
+The first group skips the fence, because newly started ranks run no step yet.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -43,7 +43,7 @@ EPOCH_DEADLINES = (
 UNCONFIRMED_LIGHT_START = "it must load all its experts, because its state outside them is not that of its peers"
 
 FENCE_RECHECK_S = 0.5
-"""The interval for checking whether the group still needs the ranks that have not parked."""
+"""The interval for checking whether the group still needs the ranks that have not stopped."""
 
 
 @dataclass
@@ -72,7 +72,7 @@ class RecoveryCoordinator:
         self._busy_extended: set[int] = set()  # incarnations whose fence timeout was extended by `RankBusy`
         self._has_served = False  # under a previous controller
         self._cut_off: dict[int, p.Identity] = {}  # by rank: those that were lost with their node, and may still run
-        self.may_regroup: Callable[[], bool] = lambda: True  # called when all members have parked
+        self.may_regroup: Callable[[], bool] = lambda: True  # called when all members have stopped
 
     # Adding ranks
 
@@ -263,7 +263,7 @@ class RecoveryCoordinator:
             self.begin_recovery(cause, detected_at).add_fault(cause, lost_members)
             if core.phase is Phase.UNAVAILABLE:
                 core.ranks.next_epoch()
-                self._regroup()  # only updates the reason; the survivors stay parked
+                self._regroup()  # only updates the reason; the survivors stay stopped
             else:
                 self.fence_new_epoch()
 
@@ -308,7 +308,7 @@ class RecoveryCoordinator:
     def extend_timeouts(self, grace_s: float) -> None:
         """Exclude no rank for `grace_s` after a standstill, since a driver or a broken link may be blocking them all.
 
-        Once one rank parks, the others should be able to as well, and get the normal timeout from then on.
+        Once one rank stops, the others should be able to as well, and get the normal timeout from then on.
         """
         core = self._core
         if core.phase is Phase.FENCING and self.recovery is not None:
@@ -323,7 +323,7 @@ class RecoveryCoordinator:
             core.deadlines.arm(Deadline.FENCE, due + event.seconds, event.rank)
 
     def on_fence_timeout(self, ranks: tuple[int, ...]) -> None:
-        """Exclude the ranks that have not parked.
+        """Exclude the ranks that have not stopped.
 
         One failing GPU can block the driver for all ranks, and excluding indispensable ones helps no client. Those
         therefore get as much extra time as a restart would take.
@@ -374,10 +374,10 @@ class RecoveryCoordinator:
         return self._core.policy.next_regroup_timeout(self.last_connect_s)
 
     def regroup_if_ready(self) -> None:
-        """End the fence phase if all members have parked, and any backoff after a failed regroup has expired."""
+        """End the fence phase if all members have stopped, and any backoff after a failed regroup has expired."""
         deadlines = self._core.deadlines
-        is_parked = self._core.phase is Phase.FENCING and Deadline.FENCE not in deadlines
-        if is_parked and self.may_regroup() and Deadline.REGROUP_RETRY not in deadlines:
+        have_stopped = self._core.phase is Phase.FENCING and Deadline.FENCE not in deadlines
+        if have_stopped and self.may_regroup() and Deadline.REGROUP_RETRY not in deadlines:
             self._regroup()
 
     def _regroup(self) -> None:
@@ -488,7 +488,7 @@ class RecoveryCoordinator:
         self._frontend.arm_start_timeout()
 
     def _enter_unavailable(self, error: NotEnoughSlots) -> None:
-        """Leave the remaining ranks parked, with their experts, until more ranks arrive."""
+        """Leave the remaining ranks stopped, with their experts, until more ranks arrive."""
         core = self._core
         if core.phase is not Phase.UNAVAILABLE:
             core.enter_phase(Phase.UNAVAILABLE)

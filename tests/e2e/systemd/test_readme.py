@@ -38,6 +38,7 @@ def test_steps_leave_no_failed_unit_and_no_restart(machine: SystemdContainer) ->
     steps = "\n".join(readme_block("systemctl enable"))
     machine.run("env", "--chdir=/opt/source", "VENV=/opt/venv", "bash", "-ec", steps, timeout_s=400)
     assert_clean_start(machine)
+    assert machine.run("stat", "--format=%G", "/etc/elastic-daemon/api-keys").strip() == "elastic-daemon"
 
 
 def test_watchdog_waits_for_the_daemon_after_a_reboot(machine: SystemdContainer) -> None:

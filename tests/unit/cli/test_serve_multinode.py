@@ -15,6 +15,7 @@ from elastic_daemon.cli.commands.serve_multinode import (
     parse_multinode_flags,
 )
 from elastic_daemon.cluster.certificates import CertificateAuthority
+from elastic_daemon.cluster.ray import discovery
 from elastic_daemon.cluster.ray.discovery import RayNode
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.head.supervisor.reload import diff_settings
@@ -261,6 +262,14 @@ def test_unsupported_ray_variable_is_refused_by_name(clean_environment, capsys, 
 def test_unreachable_ray_address_is_a_failed_start(clean_environment):
     clean_environment.setenv("RAY_ADDRESS", f"127.0.0.1:{find_free_ports(1)}")
     assert run("config", "--data-parallel-backend", "ray") == 3
+
+
+def test_ray_address_without_ray_is_not_ignored(clean_environment):
+    clean_environment.setattr(discovery, "find_spec", lambda _: None)
+    assert discovery._describe_node("GPU") is None
+    clean_environment.setenv("RAY_ADDRESS", "auto")
+    with pytest.raises(ConnectionError, match="RAY_ADDRESS"):
+        discovery._describe_node("GPU")
 
 
 def test_servers_on_one_machine_share_a_private_key(serve):
