@@ -126,7 +126,7 @@ SCENARIOS: dict[tuple[str, int], Callable[[Path], int]] = {
     ("elastic-daemon completion", 2): lambda _: run("completion", "cmd"),
     ("elastic-watchdog run", 2): lambda runtime_dir: run_watchdog("run", "--poll-interval", "0"),
     ("elastic-watchdog run", 3): lambda runtime_dir: run_watchdog(
-        "run", "--simulated", "--runtime-dir", str(runtime_dir)
+        "run", "--no-gpus", "--runtime-dir", "/dev/null/run", "--state-dir", str(runtime_dir)
     ),
     ("elastic-watchdog status", 0): _watchdog_status(0),
     ("elastic-watchdog status", 1): _watchdog_status(60),
