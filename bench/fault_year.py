@@ -38,7 +38,7 @@ from watchdog.policy.repair import RepairPlanner
 from watchdog.policy.signals import load_signal_table
 from watchdog.policy.state import StateStore
 from watchdog.policy.tracker import HealthTracker, Mode
-from watchdog.policy.verdict import RepairAction, VerdictPolicy
+from watchdog.policy.verdict import VerdictPolicy
 
 FLEET, GPUS, EXPERTS, REQUESTS_PER_RANK = 400, 8, 256, 32
 DAY_S, HOUR_S, START_S, RESET_S, PAUSE_S = 86400.0, 3600.0, 300.0, 30.0, 1.0
@@ -119,7 +119,8 @@ class ElasticGroup:
         self._policy = Policy(ranks, EXPERTS, slots_per_rank(EXPERTS, ranks, GPUS), 2 * START_S, restore=True)
         self._controller = Controller(self._policy, 0.0, GpuPool(itertools.chain(*self._gpus.values()), 1, 2.0))
         self._execute(self._controller.start(0.0))
-        for node in nodes:
+        for node, tracker in self._trackers.items():
+            tracker.set_bindings(replace(tracker.bindings, resettable=frozenset(self._gpus[node])))
             self._poll(node)
         for fault in faults:
             self._later(fault.start, self._begin, fault)
@@ -173,11 +174,10 @@ class ElasticGroup:
         for one in tracker.evaluate(self.now, self.now):
             ranks, kind = self._find_ranks([str(one.target)]), p.VerdictKind(one.verdict)
             self._send(p.TelemetryVerdict(str(one.target), ranks, kind, one.act, one.reason, self.now))
-        for gpu, action in repairs.find_due(self.now):
+        for gpu in repairs.find_due():
             if (last := tracker.state.get_record(gpu).history.repair) is None or self.now > last.at + RESET_S:
-                repairs.on_requested(gpu, action, self.now)
-                if action is RepairAction.RESET:
-                    self._later(RESET_S, self._reset, gpu)
+                repairs.on_requested(gpu, self.now)
+                self._later(RESET_S, self._reset, gpu)
         up = [name for name in self._gpus if name not in self._active.values()]
         listed = [
             one for name in up for one in assess_fitness(self._trackers[name], self._gpus[name], self._gpus[name])

@@ -36,6 +36,7 @@ class Bindings:
     instance: str | None = None  # changes when the daemon restarts
     doubted: frozenset[str | tuple[int, int]] = frozenset()
     """GPUs and (rank, incarnation) pairs whose last verdict, possibly from an earlier watchdog, was not `ok`."""
+    resettable: frozenset[str] = frozenset()  # the daemon's own GPUs on this node, or none while automation is off
 
     @property
     def has_shared_gpu(self) -> bool:
@@ -75,6 +76,7 @@ def parse_bindings(body: Any) -> Bindings:
             {str(gpu): float(time) for gpu, time in (body.get("released") or {}).items()},
             body.get("instance"),
             frozenset(item if isinstance(item, str) else _parse_rank_id(*item) for item in body.get("doubted") or ()),
+            frozenset(map(str, body.get("resettable") or ())),
         )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DaemonError(f"cannot parse the daemon's bindings: {type(error).__name__}: {error}") from error

@@ -146,7 +146,7 @@ def _add_run_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser
         "--repair-socket",
         type=expand_user_path,
         metavar="PATH",
-        help=f"where to ask for resets and reboots (default: {SYSTEM_SOCKET}, but not for simulated GPUs)",
+        help=f"where to ask for GPU resets (default: {SYSTEM_SOCKET}, but not for simulated GPUs)",
     )
     run.add_argument("--parent", type=int, metavar="PID", help="exit with this process, which must be the parent")
     for name, text in POLICY_HELP.items():

@@ -1,4 +1,4 @@
-"""The client of the repair hook: a Unix socket that reads `ACTION UUID`, and ends its answer with `done` on success."""
+"""The client of the repair hook: a Unix socket that reads `reset UUID`, and answers only `done` on success."""
 
 import asyncio
 import contextlib
@@ -12,13 +12,13 @@ TIMEOUT_S: Final = 300.0
 MAX_ERROR_CHARS: Final = 300
 
 
-async def request_repair(path: Path, action: str, gpu: str) -> str | None:
+async def request_reset(path: Path, gpu: str) -> str | None:
     """Return the error, if any. Raise FileNotFoundError or ConnectionRefusedError if there is no hook."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
             reader, writer = await asyncio.open_unix_connection(path)
             with contextlib.closing(writer):
-                writer.write(f"{action} {gpu}\n".encode())
+                writer.write(f"reset {gpu}\n".encode())
                 words = (await reader.read()).decode(errors="replace").split()
     except TimeoutError:
         return f"no answer within {TIMEOUT_S:g} s"
@@ -26,4 +26,4 @@ async def request_repair(path: Path, action: str, gpu: str) -> str | None:
         raise
     except OSError as error:
         return f"{path}: {error.strerror}"
-    return None if words[-1:] == [DONE] else " ".join(words)[-MAX_ERROR_CHARS:] or "the hook gave no answer"
+    return None if words == [DONE] else " ".join(words)[-MAX_ERROR_CHARS:] or "the hook gave no answer"

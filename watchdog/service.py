@@ -31,8 +31,8 @@ from watchdog.policy.repair import RepairPlanner, describe_remedy
 from watchdog.policy.signals import SignalTable
 from watchdog.policy.state import StateStore
 from watchdog.policy.tracker import GpuInfo, HealthRecord, HealthTracker, Mode, Target
-from watchdog.policy.verdict import RepairAction, VerdictPolicy, evidence_to_json
-from watchdog.repair_client import request_repair
+from watchdog.policy.verdict import VerdictPolicy, evidence_to_json
+from watchdog.repair_client import request_reset
 from watchdog.status import STATUS_WRITE_INTERVAL_S, status_path, summarize_status, touch_status, write_status
 from watchdog.system.linux import trim_heap
 from watchdog.system.logs import log
@@ -304,28 +304,27 @@ class WatchdogService:
         while path is not None:
             await asyncio.sleep(REPAIR_INTERVAL_S)
             due = self._queue_repairs(path)
-            ready = [(gpu, action) for gpu, action in due if action is RepairAction.REBOOT or gpu in self._nvml.closed]
-            if due and not (path.exists() and (not ready or await self._repair(path, *ready[0]))):
-                for gpu, _ in due:
+            ready = [gpu for gpu in due if gpu in self._nvml.closed]
+            if due and not (path.exists() and (not ready or await self._repair(path, ready[0]))):
+                for gpu in due:
                     repairs.on_no_hook(gpu)
                 await asyncio.sleep(NO_HOOK_RETRY_S)
 
-    def _queue_repairs(self, path: Path) -> list[tuple[str, RepairAction]]:
-        """Return the due repairs. A GPU that waits for its reset does not return by probation."""
+    def _queue_repairs(self, path: Path) -> list[str]:
+        """Return the GPUs that are due. One that waits for its reset does not return by probation."""
         self._repairs.tick(time.monotonic())
-        due = self._repairs.find_due(time.time())
-        for gpu, action in due if due and path.exists() else ():
-            if action is RepairAction.RESET:
-                self._repairs.on_requested(gpu, action, time.time())
+        due = self._repairs.find_due() if self._daemon_error is None else []  # its consent may be out of date
+        for gpu in due if due and path.exists() else ():
+            self._repairs.on_requested(gpu, time.time())
         return due
 
-    async def _repair(self, path: Path, gpu: str, action: RepairAction) -> bool:
+    async def _repair(self, path: Path, gpu: str) -> bool:
         """Return False if nothing listens."""
-        self._repairs.on_requested(gpu, action, time.time())
+        self._repairs.on_requested(gpu, time.time())
         self._nvml.set_in_repair(gpu)
-        await self._save()  # a reboot may follow
-        log.info("repair_requested", gpu=gpu, action=action.value)
-        request = asyncio.create_task(request_repair(path, action, gpu))
+        await self._save()  # a watchdog that starts during the reset must keep the GPU out
+        log.info("repair_requested", gpu=gpu, action="reset")
+        request = asyncio.create_task(request_reset(path, gpu))
         try:
             while not (await asyncio.wait([request], timeout=REPAIR_INTERVAL_S))[0]:
                 self._queue_repairs(path)
@@ -335,7 +334,7 @@ class WatchdogService:
         finally:
             request.cancel()
             self._nvml.set_in_repair(None)
-        (log.warning if error else log.info)("repair_ended", gpu=gpu, action=action.value, error=error)
+        (log.warning if error else log.info)("repair_ended", gpu=gpu, action="reset", error=error)
         self._repairs.on_answer(gpu, error, time.monotonic())
         return True
 

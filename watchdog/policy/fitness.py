@@ -10,7 +10,7 @@ from typing import Any
 
 from watchdog.bindings import Bindings
 from watchdog.nvml.enumeration import INDEX_PREFIX
-from watchdog.policy.repair import describe_remedy
+from watchdog.policy.repair import describe_remedy, needs_reboot
 from watchdog.policy.tracker import HealthTracker, Mode
 from watchdog.policy.verdict import Verdict
 
@@ -32,11 +32,12 @@ class GpuFitness:
     slot: str | None = None
     serial: str | None = None
     remedy: str = ""  # what brings it back
+    needs_reboot: bool = False
 
     @property
     def change_key(self) -> tuple[object, ...]:
         """The fields whose change triggers a new list. `reason` may contain numbers that change constantly."""
-        return self.uuid, self.index, self.fit, self.verdict, self.signal, self.remedy
+        return self.uuid, self.index, self.fit, self.verdict, self.signal, self.remedy, self.needs_reboot
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -47,6 +48,7 @@ class GpuFitness:
             "fit": self.fit,
             "reason": "; ".join(filter(None, (self.reason[:1000], self.remedy))),
             "verdict": self.verdict.value,
+            "needs_reboot": self.needs_reboot,
         }
 
 
@@ -131,4 +133,5 @@ def _assess_gpu(tracker: HealthTracker, uuid: str, covered: bool, foreign_pids: 
         fit, reason = False, "; ".join(filter(None, (f"in use by another process (pid {pids})", health)))
     else:
         fit, reason = True, health
-    return GpuFitness(uuid, gpu.index, fit, reason, assessment.verdict, assessment.signal, gpu.slot, gpu.serial, remedy)
+    verdict, signal, reboot = assessment.verdict, assessment.signal, needs_reboot(assessment)
+    return GpuFitness(uuid, gpu.index, fit, reason, verdict, signal, gpu.slot, gpu.serial, remedy, reboot)

@@ -1,4 +1,4 @@
-"""Decides which GPU to repair and how, and when a repaired one may return.
+"""Decides which GPU to reset and when it may return, and which faults need a reboot, which is up to the operator.
 
 Each failure gets one request, so nothing loops: a GPU whose reset has failed stays out until a release or a reboot.
 """
@@ -9,7 +9,7 @@ from itertools import filterfalse
 from typing import Any, Final
 
 from watchdog.policy.tracker import HealthTracker
-from watchdog.policy.verdict import REBOOT_SIGNALS, Assessment, Repair, RepairAction, RepairState, Verdict
+from watchdog.policy.verdict import REBOOT_SIGNALS, Assessment, Repair, RepairState, Verdict
 
 NEED_REBOOT: Final = REBOOT_SIGNALS | {"gpu_lost", "gpu_missing"}
 """A GPU that has left the bus cannot be reset."""
@@ -17,17 +17,20 @@ NEED_RESET: Final = frozenset({"recovery_action:4", "row_remap_pending"})
 """These also make a GPU that was only drained need one."""
 CHECK_TIMEOUT_S: Final = 120.0
 """After a reset, for the GPU to respond and to get its links back."""
-NODE_REBOOT_INTERVAL_S: Final = 3600.0
-"""Whichever GPU asks. Each of them asks only once within the quarantine window."""
 
 
-def choose_action(assessment: Assessment) -> RepairAction | None:
+def needs_reboot(assessment: Assessment) -> bool:
+    return assessment.verdict.removes_gpu and not NEED_REBOOT.isdisjoint(_active_signals(assessment))
+
+
+def needs_reset(assessment: Assessment) -> bool:
     """Heat, links and a bad history are not cured by a reset."""
-    active = {item.signal for item in assessment.evidence if item.active}
-    if active & NEED_REBOOT:
-        return RepairAction.REBOOT
     is_fatal = assessment.verdict is Verdict.EXCLUDE and assessment.is_failure and bool(assessment.evidence)
-    return RepairAction.RESET if is_fatal or active & NEED_RESET else None
+    return not needs_reboot(assessment) and (is_fatal or not NEED_RESET.isdisjoint(_active_signals(assessment)))
+
+
+def _active_signals(assessment: Assessment) -> set[str]:
+    return {item.signal for item in assessment.evidence if item.active}
 
 
 @dataclass
@@ -37,35 +40,22 @@ class RepairPlanner:
     _tracker: HealthTracker
     _checking_since: dict[str, float] = field(default_factory=dict)
 
-    def find_due(self, wall_time: float) -> list[tuple[str, RepairAction]]:
-        """Return the repairs that have not been answered, oldest first."""
-        tracker, due = self._tracker, []
-        removed = filterfalse(tracker.is_replaced, tracker.removed_gpus())
-        for uuid in sorted(removed, key=lambda uuid: (tracker.gpus[uuid].since, uuid)):
-            history = tracker.state.get_record(uuid).history
-            last, action = history.repair, choose_action(tracker.gpus[uuid].assessment)
-            if history.is_in_repair:
-                due += [(uuid, RepairAction.RESET)] * (uuid not in self._checking_since)
-            elif action is RepairAction.REBOOT:
-                due += [(uuid, action)] * self._may_reboot(uuid, wall_time)
-            elif action is not None and history.quarantined is None:
-                due += [(uuid, action)] * (last is None or last.at < max(history.failures, default=0.0))
-        return due
-
-    def _may_reboot(self, uuid: str, wall_time: float) -> bool:
+    def find_due(self) -> list[str]:
+        """Return the GPUs whose reset the daemon allows and the hook has not answered, oldest first."""
         tracker = self._tracker
-        for gpu in tracker.state.gpus:
-            last = tracker.state.get_record(gpu).history.repair
-            interval_s = tracker.policy.quarantine_window_s if gpu == uuid else NODE_REBOOT_INTERVAL_S
-            if last is not None and last.action is RepairAction.REBOOT and wall_time - last.at < interval_s:
-                return False
-        return True
+        removed = filterfalse(tracker.is_replaced, tracker.removed_gpus() & tracker.bindings.resettable)
+        return sorted(filter(self._is_due, removed), key=lambda uuid: (tracker.gpus[uuid].since, uuid))
 
-    def on_requested(self, uuid: str, action: RepairAction, wall_time: float) -> None:
-        """A reboot counts as done at once, because it may end this process."""
-        state = RepairState.PENDING if action is RepairAction.RESET else RepairState.DONE
+    def _is_due(self, uuid: str) -> bool:
+        history = self._tracker.state.get_record(uuid).history
+        if history.is_in_repair:
+            return uuid not in self._checking_since
+        is_new = history.repair is None or history.repair.at < max(history.failures, default=0.0)
+        return is_new and history.quarantined is None and needs_reset(self._tracker.gpus[uuid].assessment)
+
+    def on_requested(self, uuid: str, wall_time: float) -> None:
         if not self._tracker.state.get_record(uuid).history.is_in_repair:
-            self._tracker.state.set_repair(uuid, Repair(action, state, wall_time))
+            self._tracker.state.set_repair(uuid, Repair(RepairState.PENDING, wall_time))
 
     def on_no_hook(self, uuid: str) -> None:
         if self._tracker.state.get_record(uuid).history.repair is not None:
@@ -93,7 +83,7 @@ class RepairPlanner:
             self._finish(uuid, f"the GPU or its links were not back {CHECK_TIMEOUT_S:g} s later")
 
     def _finish(self, uuid: str, error: str | None) -> bool:
-        """Return False if the repair is not pending, as for a reboot."""
+        """Return False if the repair is not pending."""
         self._checking_since.pop(uuid, None)
         last = self._tracker.state.get_record(uuid).history.repair
         if last is None or last.state is not RepairState.PENDING:
@@ -113,5 +103,5 @@ def describe_remedy(tracker: HealthTracker, uuid: str) -> str:
         return "it returns when its reset has ended"
     if state is RepairState.FAILED:
         return f"its reset failed, so it returns after a reboot or {release}"
-    action = {RepairAction.RESET: "it needs a reset; ", RepairAction.REBOOT: "its node needs a reboot; ", None: ""}
-    return f"{action[choose_action(assessment)]}it returns {tracker.policy.probation_s:g} s after the signal has ended"
+    need = "its node needs a reboot; " * needs_reboot(assessment) or "it needs a reset; " * needs_reset(assessment)
+    return f"{need}it returns {tracker.policy.probation_s:g} s after the signal has ended"

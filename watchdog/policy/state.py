@@ -23,7 +23,6 @@ from watchdog.policy.evidence import EMPTY_TOPOLOGY, TOPOLOGY_SIGNALS, Topology
 from watchdog.policy.verdict import (
     GpuHistory,
     Repair,
-    RepairAction,
     RepairState,
     Verdict,
     VerdictPolicy,
@@ -304,6 +303,8 @@ def _read_boot_id() -> str:
 def _record_to_json(record: GpuRecord) -> dict[str, Any]:
     wired = {} if record.wired is None else {"wired": asdict(record.wired)}
     history = {name: value for name, value in asdict(record.history).items() if value or name not in _OPTIONAL_FIELDS}
+    if "repair" in history:
+        history["repair"]["action"] = "reset"
     return {"seen": record.seen, "verdict": record.verdict, **history, **wired}
 
 
@@ -317,8 +318,9 @@ def _parse_saved_topology(fields: Any) -> SavedTopology | None:
     )
 
 
-def _parse_repair(action: str, state: str, at: float, error: str, boot: str) -> Repair:
-    return Repair(RepairAction(action), RepairState(state), float(at), str(error), str(boot))
+def _parse_repair(action: str, state: str, at: float, error: str, boot: str) -> Repair | None:
+    """Earlier versions also recorded reboots, which say nothing about the GPU."""
+    return Repair(RepairState(state), float(at), str(error), str(boot)) if action == "reset" else None
 
 
 def _read_records(path: Path) -> dict[str, GpuRecord]:

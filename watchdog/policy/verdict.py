@@ -91,11 +91,6 @@ class VerdictPolicy:
     slow, none responds to a fence and all are lost."""
 
 
-class RepairAction(StrEnum):
-    RESET = "reset"
-    REBOOT = "reboot"
-
-
 class RepairState(StrEnum):
     PENDING = "pending"
     DONE = "done"
@@ -104,7 +99,8 @@ class RepairState(StrEnum):
 
 @dataclass(frozen=True)
 class Repair:
-    action: RepairAction
+    """A reset of a GPU."""
+
     state: RepairState
     at: float  # when it was requested
     error: str = ""
@@ -419,7 +415,7 @@ def _assess_history(
     if history.quarantined is not None:
         reasons["quarantine"] = f"{len(history.failures)} failures"
     if history.repair is not None and history.repair.state is not RepairState.DONE:
-        reasons[f"repair_{history.repair.state}"] = history.repair.error or history.repair.action
+        reasons[f"repair_{history.repair.state}"] = history.repair.error or "reset"
     hangs = sum(time >= wall_time - policy.repeat_window_s for time in history.restarts)
     if policy.repeat_restarts and hangs >= policy.repeat_restarts:
         reasons["repeat_offender"] = f"{hangs} hangs within {policy.repeat_window_s:g} s"

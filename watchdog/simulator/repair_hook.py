@@ -18,7 +18,7 @@ def serve_repairs(simulator: Simulator, runtime_dir: Path, seconds: float, out: 
                 action, _, gpu = stream.readline().strip().partition(" ")
                 try:
                     if action != "reset":
-                        raise SimulatorError("simulated nodes do not reboot")
+                        raise SimulatorError("expected `reset UUID`")
                     simulator.reset(gpu, seconds)
                     result = DONE
                 except SimulatorError as error:

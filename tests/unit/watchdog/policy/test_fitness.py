@@ -46,6 +46,7 @@ def test_ok_and_suspect_gpus_are_fit(tmp_path: Path) -> None:
     assert fitness[1].reason == "xid 74: NVLink error"
     assert fitness[0].to_json() == {
         "uuid": "GPU-a", "index": 0, "slot": "slot-0", "serial": None, "fit": True, "reason": "", "verdict": "ok",
+        "needs_reboot": False,
     }  # fmt: skip
 
 

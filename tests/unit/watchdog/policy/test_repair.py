@@ -1,14 +1,19 @@
 """Which GPUs are repaired, and when they return."""
 
+import json
 import time
+from functools import partial
 
 import pytest
 
 from tests.unit.watchdog.policy.trackers import OK_READING, bindings, make_tracker
+from watchdog.policy.fitness import assess_fitness
 from watchdog.policy.repair import RepairPlanner
+from watchdog.policy.state import STATE_FILE_NAME, StateStore
 from watchdog.policy.tracker import GpuInfo
 
 START = time.time()
+own_bindings = partial(bindings, resettable=frozenset({"GPU-a"}))
 
 
 class Node:
@@ -16,7 +21,7 @@ class Node:
 
     def __init__(self, directory, now=0.0):
         self.tracker, self.now = make_tracker(directory), now
-        self.tracker.set_bindings(bindings("b", "c", "d"))
+        self.tracker.set_bindings(own_bindings("b", "c", "d"))
         self.tracker.gpu_record("GPU-a").observer.observe(OK_READING, now)
         self.planner = RepairPlanner(self.tracker)
 
@@ -36,10 +41,10 @@ class Node:
         self.wait()
 
     def ask(self):
-        due = self.planner.find_due(START + self.now)
-        for gpu, action in due:
-            self.planner.on_requested(gpu, action, START + self.now)
-        return [action for _, action in due]
+        due = self.planner.find_due()
+        for gpu in due:
+            self.planner.on_requested(gpu, START + self.now)
+        return ["reset"] * len(due)
 
 
 def test_a_gpu_returns_on_evidence_until_it_has_failed_too_often(tmp_path):
@@ -68,7 +73,7 @@ def test_a_failed_reset_is_not_repeated_and_lasts_until_a_release(tmp_path, erro
     node.tracker.state.save()
     node = Node(tmp_path, node.now)
     assert node.wait(600).signal == "repair_failed" and not node.ask()
-    node.tracker.set_bindings(bindings("b", "c", "d", released={"GPU-a": START + node.now}))
+    node.tracker.set_bindings(own_bindings("b", "c", "d", released={"GPU-a": START + node.now}))
     assert node.wait().verdict == "ok"
 
 
@@ -76,25 +81,46 @@ def test_a_release_ends_neither_a_running_reset_nor_a_lasting_fault(tmp_path):
     node = Node(tmp_path)
     node.read(recovery=1)
     node.ask()
-    node.tracker.set_bindings(bindings("b", "c", "d", released={"GPU-a": START + node.now}))
+    node.tracker.set_bindings(own_bindings("b", "c", "d", released={"GPU-a": START + node.now}))
     assert node.tracker.state.get_record("GPU-a").history.is_in_repair
     node.planner.on_answer("GPU-a", "in use", node.now)
     node.wait()
-    node.tracker.set_bindings(bindings("b", "c", "d", released={"GPU-a": START + node.now}))
+    node.tracker.set_bindings(own_bindings("b", "c", "d", released={"GPU-a": START + node.now}))
     assert node.wait(600).verdict == "exclude" and node.ask() == ["reset"]
 
 
-@pytest.mark.parametrize(("slot", "successor", "actions"), [("1", "2", ["reboot"]), ("1", "1", []), (None, "1", [])])
-def test_only_a_gpu_that_has_left_its_slot_empty_needs_a_reboot(tmp_path, slot, successor, actions):
+@pytest.mark.parametrize(("slot", "successor"), [("1", "2"), ("1", "1"), (None, "1")])
+def test_a_missing_gpu_is_not_reset(tmp_path, slot, successor):
     node = Node(tmp_path)
     node.tracker.gpus["GPU-a"].slot = slot
     node.tracker.update_gpu_list({"GPU-new": GpuInfo(0, "", (), successor)}, ["GPU-a"], node.now)
-    assert node.wait(100).verdict == "exclude" and node.ask() == actions
+    assert node.wait(100).verdict == "exclude" and not node.ask()
+
+
+@pytest.mark.parametrize("allowed", [(), ("GPU-b",)], ids=["automation off", "another tenant's GPU"])
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_no_reset_without_the_consent_of_the_daemon(tmp_path, allowed, is_queued):
+    node = Node(tmp_path)
+    node.read(recovery=1)
+    if is_queued:
+        node.ask()
+    node.tracker.set_bindings(bindings("b", "c", "d", resettable=frozenset(allowed)))
+    assert node.wait(600).verdict == "exclude" and not node.ask()
+    node.tracker.set_bindings(own_bindings("b", "c", "d"))
+    assert node.ask() == ["reset"]
+
+
+def test_state_with_the_record_of_a_reboot_opens(tmp_path):
+    reboot = {"action": "reboot", "state": "done", "at": START, "error": "", "boot": "5d0a1f6c"}
+    record = {"seen": START, "verdict": "exclude", "failures": [START], "restarts": [], "quarantined": START}
+    (tmp_path / STATE_FILE_NAME).write_text(json.dumps({"version": 1, "gpus": {"GPU-a": record | {"repair": reboot}}}))
+    history = StateStore.load(tmp_path).get_record("GPU-a").history
+    assert (history.failures, history.quarantined, history.repair) == ((START,), START, None)
 
 
 def test_a_fatal_xid_that_the_breaker_holds_is_enforced_later(tmp_path):
     node = Node(tmp_path)
-    node.tracker.set_bindings(bindings("GPU-a", "GPU-b", "GPU-c", "GPU-d"))
+    node.tracker.set_bindings(own_bindings("GPU-a", "GPU-b", "GPU-c", "GPU-d"))
     for gpu in ("GPU-b", "GPU-c"):
         node.tracker.record_event(gpu, "xid", 95, node.now)
     node.wait()
@@ -102,7 +128,7 @@ def test_a_fatal_xid_that_the_breaker_holds_is_enforced_later(tmp_path):
     for _ in range(19):
         assert node.wait(30).verdict == "exclude" and node.tracker.gpus["GPU-a"].enforced_update is None
     node.wait(40)
-    node.tracker.set_bindings(bindings("d"))
+    node.tracker.set_bindings(own_bindings("d"))
     assert node.wait(5).verdict == "exclude" and node.ask() == ["reset"]
 
 
@@ -116,18 +142,19 @@ def test_a_reset_that_a_restart_has_interrupted_is_asked_again(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("reading", "actions"),
+    ("reading", "actions", "needs_reboot"),
     [
-        ({"status": "lost"}, ["reboot"]),
-        ({"recovery": 2}, ["reboot"]),
-        ({"recovery": 4}, ["reset"]),
-        ({"reasons": 0x48}, []),
+        ({"status": "lost"}, [], True),
+        ({"recovery": 2}, [], True),
+        ({"recovery": 4}, ["reset"], False),
+        ({"reasons": 0x48}, [], False),
     ],
 )
-def test_the_action_follows_the_fault_and_is_asked_once(tmp_path, reading, actions):
+def test_a_reset_is_requested_once_and_a_reboot_is_only_reported(tmp_path, reading, actions, needs_reboot):
     node = Node(tmp_path)
     node.read(**reading)
     assert node.wait(100).verdict.removes_gpu and node.ask() == actions
+    assert assess_fitness(node.tracker, ["GPU-a"], ["GPU-a"])[0].to_json()["needs_reboot"] is needs_reboot
     node.planner.on_answer("GPU-a", "refused", node.now)
     node.wait(2 * 86400)
     assert not node.ask()
