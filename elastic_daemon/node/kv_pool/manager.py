@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -123,22 +124,57 @@ class NodePool:
         fields = {"bytes_per_rank": size.rank_bytes, "max_bytes": size.rank_bytes * self.demand.segments}
         self._events.record("kv_pool_configured", {**fields, "reason": size.reason or None})
 
+    async def make_room(self) -> None:
+        """Delete the dead segments that stand in the way of one more rank. Call `assign` next, without yielding.
+
+        A rank never enlarges its segment, so it comes first. If memory is short, moved requests get a moment to load.
+        """
+        tried: set[int] = set()
+        while self.rank_bytes:
+            now = time.monotonic()
+            files = self._find_dead(now)
+            if not (dead := sorted(files.keys() - tried, key=lambda one: (self._died_at[one], one))):
+                return
+            if len(dead) <= self.demand.count_dead_allowed(len(self._running()) + 1):
+                if self._next_share() == self.rank_bytes:
+                    return
+                if now - self._died_at[dead[0]] < sizing.RELEASE_DELAY_S and self._is_awaited():
+                    await asyncio.sleep(BUSY_INTERVAL_S)
+                    continue
+            tried.add(dead[0])
+            await run_in_daemon_thread(partial(_delete, [files[dead[0]]]))
+
     def assign(self, request: ForkRank) -> ForkRank:
         """Add the directory and the rank's share, which shrinks if the starting ranks would otherwise lack memory."""
         if not self.rank_bytes:
             return request
-        directory, size = self._runtime.kv_pool_dir, 0
-        self._starting -= list_files(directory).keys()
-        with contextlib.suppress(OSError):
-            demand = replace(self.demand, ranks=len(self._starting) + 1, dead_ranks=0)
-            size = min(self.rank_bytes, sizing.largest_segment(measure_room(directory), demand))
+        size = self._next_share()
         if size < self.rank_bytes:
             log.warning("kv_pool_reduced", rank=request.rank, bytes=size, reason="memory or the tmpfs is short")
         if size < self.demand.offload_bytes:  # offloading takes its size regardless, so it must use private memory
             return request
         if size:
             self._starting.add(request.incarnation)
-        return replace(request, kv_pool_dir=str(directory), kv_pool_bytes=size)
+        return replace(request, kv_pool_dir=str(self._runtime.kv_pool_dir), kv_pool_bytes=size)
+
+    def _next_share(self) -> int:
+        directory = self._runtime.kv_pool_dir
+        self._starting -= list_files(directory).keys()
+        demand = replace(self.demand, ranks=len(self._starting) + 1, dead_ranks=0)
+        try:
+            return min(self.rank_bytes, sizing.largest_segment(measure_room(directory), demand))
+        except OSError:
+            return 0
+
+    def _running(self) -> set[int]:
+        return self._starting.union(incarnation for _, incarnation in self._live())
+
+    def _find_dead(self, now: float) -> dict[int, list[Path]]:
+        """Return the files of each dead incarnation, and note when it was first found dead."""
+        running = self._running()
+        dead = {one: paths for one, paths in list_files(self._runtime.kv_pool_dir).items() if one not in running}
+        self._died_at = {one: self._died_at.get(one, now) for one in dead}
+        return dead
 
     def on_rank_exit(self, identity: Identity) -> None:
         self._starting.discard(identity[1])
@@ -155,16 +191,14 @@ class NodePool:
 
     async def check(self, now: float) -> float:
         """Delete the segments that must go, and return the seconds until the next check."""
-        files = list_files(self._runtime.kv_pool_dir)
-        dead = files.keys() - {incarnation for _, incarnation in self._live()}
-        self._died_at = {incarnation: self._died_at.get(incarnation, now) for incarnation in dead}
-        if not dead:
+        if not (files := self._find_dead(now)):
             return IDLE_INTERVAL_S
         if self._is_awaited():
             self._awaited_at = now
         with contextlib.suppress(OSError):
             room = measure_room(self._runtime.kv_pool_dir)
-            if deletions := sizing.choose_deletions(self._died_at, self._awaited_at, room, now):
+            allowed = self.demand.count_dead_allowed(len(self._running()))
+            if deletions := sizing.choose_deletions(self._died_at, self._awaited_at, room, now, allowed):
                 # Freeing a GiB takes about 0.1 s, which must not delay a fence.
                 await run_in_daemon_thread(lambda: _delete(files[incarnation] for incarnation in deletions))
         return BUSY_INTERVAL_S

@@ -55,6 +55,10 @@ class Demand:
     def segments(self) -> int:
         return self.ranks + self.dead_ranks
 
+    def count_dead_allowed(self, running: int) -> int:
+        """Return how many dead ranks may keep their segments beside those of the `running` ranks."""
+        return max(self.segments - running, self.dead_ranks)
+
 
 class PoolSize(NamedTuple):
     """The bytes per rank, and the `reason` if they are 0 or less than would be useful."""
@@ -118,15 +122,21 @@ def check_size(room: Room, demand: Demand, size: int) -> PoolSize:
     )
 
 
-def choose_deletions(died_at: Mapping[int, float], awaited_at: float, room: Room, now: float) -> list[int]:
+def choose_deletions(
+    died_at: Mapping[int, float], awaited_at: float, room: Room, now: float, allowed: int
+) -> list[int]:
     """Return the dead incarnations whose segments go now. `awaited_at` is when a moved request last had to resume.
 
-    Under pressure the oldest goes, ahead of the copies of experts that a recovery needs. The caller then asks again.
+    Only the newest `allowed` ones may stay. Under pressure the oldest goes, ahead of the copies of experts that a
+    recovery needs. The caller then asks again.
     """
-    expired = [
-        incarnation
-        for incarnation, time in died_at.items()
-        if now - max(time, awaited_at) >= RELEASE_DELAY_S or now - time >= RETENTION_TIMEOUT_S
+    oldest_first = sorted(died_at, key=lambda one: (died_at[one], one))
+    due = [
+        one
+        for place, one in enumerate(oldest_first)
+        if place < len(oldest_first) - allowed
+        or now - max(died_at[one], awaited_at) >= RELEASE_DELAY_S
+        or now - died_at[one] >= RETENTION_TIMEOUT_S
     ]
     is_short = any(limit.free < RESERVE_FRACTION * limit.total for limit in (*room.memory, room.tmpfs))
-    return expired or (sorted(died_at, key=lambda one: (died_at[one], one))[:1] if is_short else [])
+    return due or (oldest_first[:1] if is_short else [])

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.node.kv_pool import directory, files
+from elastic_daemon.node.kv_pool import directory, files, sizing
 from elastic_daemon.node.kv_pool import manager as node
 from elastic_daemon.node.kv_pool.directory import PoolDirectory, list_files, segment_path
 from elastic_daemon.node.kv_pool.manager import NodePool, plan_pool
@@ -196,6 +196,7 @@ def test_ranks_that_start_together_share_what_is_left(runtime: RuntimeDir, monke
 def test_only_dead_segments_that_nobody_awaits_are_deleted(runtime: RuntimeDir) -> None:
     awaited = True
     pool = NodePool(runtime, EventLog(), lambda: [(0, 1)], lambda: awaited)
+    pool.demand = Demand(1, 1)
     for name in ("1-0.kv", "12-0.kv", "12-received1.kv", "epoch"):
         (runtime.kv_pool_dir / name).touch()
 
@@ -209,3 +210,47 @@ def test_only_dead_segments_that_nobody_awaits_are_deleted(runtime: RuntimeDir) 
     assert left_at(100 + RELEASE_DELAY_S) == {"1-0.kv", "epoch"}
     pool.clear()
     assert not list_files(runtime.kv_pool_dir)
+
+
+@pytest.mark.usefixtures("owner")
+@pytest.mark.parametrize(("ranks", "together", "tmpfs_segments"), [(4, 1, 100), (4, 3, 100), (1, 1, 100), (4, 1, 4.6)])
+async def test_repeated_deaths_stay_within_the_limit_and_every_rank_gets_its_share(
+    runtime: RuntimeDir, monkeypatch: pytest.MonkeyPatch, ranks: int, together: int, tmpfs_segments: float
+) -> None:
+    def segments() -> set[int]:
+        return set(list_files(runtime.kv_pool_dir))
+
+    def measure(_: Path) -> Room:
+        total = int(tmpfs_segments * GIB)
+        return Room([Capacity(100 * GIB, 100 * GIB)], Capacity(total - len(segments()) * GIB, total))
+
+    async def start(incarnation: int) -> None:
+        await pool.make_room()
+        assert pool.assign(fork_request(incarnation)).kv_pool_bytes == GIB
+        await asyncio.sleep(0)  # the fork
+        live.append((0, incarnation))
+        segment_path(runtime.kv_pool_dir, incarnation).touch()
+        assert len(segments()) <= pool.demand.segments
+
+    monkeypatch.setattr(node, "measure_room", measure)
+    monkeypatch.setattr(sizing, "RELEASE_DELAY_S", 0.01)
+    live: list[tuple[int, int]] = []
+    pool = NodePool(runtime, EventLog(), lambda: live, lambda: True)
+    pool.rank_bytes, pool.demand = GIB, Demand(ranks, 1)
+    await asyncio.gather(*map(start, range(ranks)))
+    for first in range(ranks, 12, together):
+        for _ in range(together):
+            pool.on_rank_exit(live.pop(0))
+        await asyncio.gather(*map(start, range(first, first + together)))
+        assert segments() >= {incarnation for _, incarnation in live}
+        assert len(segments()) == min(pool.demand.segments, int(tmpfs_segments)), "no more is deleted than necessary"
+
+
+@pytest.mark.usefixtures("owner")
+async def test_awaited_segments_beyond_the_limit_are_deleted(runtime: RuntimeDir) -> None:
+    pool = NodePool(runtime, EventLog(), lambda: [(0, 9)], lambda: True)
+    pool.demand = Demand(2, 1)
+    for incarnation in (9, 4, 3, 2, 1):
+        segment_path(runtime.kv_pool_dir, incarnation).touch()
+        await pool.check(10.0 - incarnation)
+    assert list_files(runtime.kv_pool_dir).keys() == {9, 2, 1}

@@ -86,15 +86,15 @@ def test_segment_is_large_enough_for_offloading_or_absent() -> None:
 
 def test_dead_segment_stays_until_its_requests_resume_or_a_timeout() -> None:
     delay, timeout = sizing.RELEASE_DELAY_S, sizing.RETENTION_TIMEOUT_S
-    assert sizing.choose_deletions({7: 100.0}, 0.0, AMPLE, 100 + delay / 2) == []
-    assert sizing.choose_deletions({7: 100.0}, 0.0, AMPLE, 100 + delay) == [7]
-    assert sizing.choose_deletions({7: 100.0}, 200.0, AMPLE, 200 + delay / 2) == []
-    assert sizing.choose_deletions({7: 100.0, 8: 101.0}, 100 + timeout, AMPLE, 100 + timeout) == [7]
+    assert sizing.choose_deletions({7: 100.0}, 0.0, AMPLE, 100 + delay / 2, 2) == []
+    assert sizing.choose_deletions({7: 100.0}, 0.0, AMPLE, 100 + delay, 2) == [7]
+    assert sizing.choose_deletions({7: 100.0}, 200.0, AMPLE, 200 + delay / 2, 2) == []
+    assert sizing.choose_deletions({7: 100.0, 8: 101.0}, 100 + timeout, AMPLE, 100 + timeout, 2) == [7]
 
 
 @pytest.mark.parametrize("room", [Room([PLENTY, Capacity(9, 100)], PLENTY), Room([PLENTY], Capacity(9, 100))])
 def test_oldest_dead_segment_goes_under_pressure(room: Room) -> None:
-    assert sizing.choose_deletions({7: 101.0, 8: 100.0}, 102.0, room, 102.0) == [8]
+    assert sizing.choose_deletions({7: 101.0, 8: 100.0}, 102.0, room, 102.0, 2) == [8]
 
 
 @pytest.mark.parametrize(
