@@ -32,6 +32,7 @@ GATEWAY = "elastic-gateway.service"
 RANK_SERVICES = (*UNITS, AGENT)
 SERVICES = (*RANK_SERVICES, GATEWAY)
 GPU_NODES = "elastic-gpu-nodes.service"
+GPU_REPAIR = "elastic-gpu-repair@.service"
 MAX_EXPOSURE = 2.5
 KEY_FILES = {"api_key_file": "api-keys", "admin_key_file": "admin-key"}
 CONFIGURATION = ("elastic-daemon.toml", "agent.env", "gateway.env", "secrets.env", *KEY_FILES.values())
@@ -76,7 +77,9 @@ def test_systemd_analyze_accepts_the_units(installed: Path) -> None:
     assert (run.returncode, run.stderr) == (0, "")
 
 
-@pytest.mark.parametrize(("name", "limit"), [*((name, MAX_EXPOSURE) for name in SERVICES), (GPU_NODES, 5.0)])
+@pytest.mark.parametrize(
+    ("name", "limit"), [*((name, MAX_EXPOSURE) for name in (*SERVICES, GPU_REPAIR)), (GPU_NODES, 5.0)]
+)
 def test_exposure_is_low(name: str, limit: float, installed: Path) -> None:
     require("systemd-analyze")
     run = subprocess.run(
@@ -86,7 +89,7 @@ def test_exposure_is_low(name: str, limit: float, installed: Path) -> None:
         timeout=60,
         check=True,
     )
-    found = re.search(rf"Overall exposure level for {re.escape(name)}: ([\d.]+)", run.stdout)
+    found = re.search(r"Overall exposure level for \S+: ([\d.]+)", run.stdout)
     assert found is not None, run.stdout
     assert float(found[1]) <= limit, run.stdout
 
