@@ -76,7 +76,8 @@ class AgentConfig:
         # The quarantine of real GPUs must survive a reboot, so they use the watchdog's default state directory.
         simulated = () if self.device is Device.CUDA else ("--state-dir", str(runtime_dir / "state"), "--simulated")
         options = *simulated, *self.watchdog_flags
-        return NodeConfig(self.device, WatchdogMode.SPAWN, options, head_host="")
+        state_dir = default_state_dir(runtime_dir) if self.device is Device.CUDA else runtime_dir / "state"
+        return NodeConfig(self.device, WatchdogMode.SPAWN, options, head_host="", state_dir=state_dir)
 
 
 class Agent:
@@ -111,7 +112,7 @@ class Agent:
         self._ready: m.AgentReady | None = None
         self._configure_request: Configure | None = None
         self._client_policy: m.ClientPolicy | None = None  # of a head that this node has joined and can reach
-        self._moves_pending = True  # as the head last reported
+        self._moves_pending, self._allows_resets = True, False  # as the head last reported
         self._supervisor: asyncio.StreamWriter | None = None
         self._state: ReplicatedState | None = None  # for the next head
         self._head_timeout_s = 0.0
@@ -167,7 +168,8 @@ class Agent:
 
     def get_watched_ranks(self) -> WatchedRanks:
         gpus = self._node.rank_gpus
-        return WatchedRanks({rank: (gpus.get(rank, ()), pids) for rank, pids in self._node.ranks.pids.items()})
+        ranks = {rank: (gpus.get(rank, ()), pids) for rank, pids in self._node.ranks.pids.items()}
+        return WatchedRanks(ranks, allows_resets=self._allows_resets and self._head.silent_s < SILENT_AFTER_S)
 
     def on_zygote_exit(self) -> None:
         self._stop(1, "the zygote exited, and its children with it")
@@ -243,7 +245,7 @@ class Agent:
             finally:
                 self._supervisor.close()
                 self._supervisor = None
-                self._has_join_config = self._joined = False
+                self._has_join_config = self._joined = self._allows_resets = False
                 self._head.on_disconnect()
             if self._head.silent_s > REFUSE_CLIENTS_AFTER_S:
                 self._client_policy = None
@@ -315,7 +317,8 @@ class Agent:
             case m.JoinAccepted():
                 self._joined = self._has_ever_joined = True
                 self._announce_leave()  # a new supervisor does not know of it
-            case m.HeadHeartbeat(unready_reason, moves_pending, client_policy):
+            case m.HeadHeartbeat(unready_reason, moves_pending, client_policy, allows_resets):
+                self._allows_resets = allows_resets
                 self._unready_reason, self._moves_pending = unready_reason, moves_pending
                 self._client_policy = client_policy or self._client_policy
             case ReplicatedState():

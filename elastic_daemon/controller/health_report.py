@@ -108,6 +108,7 @@ class HealthView:
             "capacity": {node or "localhost": ranks for node, ranks in snapshot.capacity.items()},
             "gpus_out": dict(snapshot.gpus_out),
             "gpus_suspect": dict(snapshot.gpus_suspect),
+            "needs_reboot": {node or "localhost": reason for node, reason in snapshot.needs_reboot.items()},
             "autoscale": asdict(snapshot.autoscale) if snapshot.autoscale else None,
             "watchdog": asdict(self.watchdog),
             **{key: self._report_json(key) for key in ("last_recovery", "last_shrink", "last_grow")},

@@ -115,6 +115,7 @@ class StatusReporter:
             cache_generation=core.cache_generation,
             gpus_out=gpus.describe_lost(core.ranks.ids_in(*SERVING_STATES)),
             gpus_suspect=gpus.suspects,
+            needs_reboot=gpus.needs_reboot,
         )
 
     @property

@@ -26,6 +26,7 @@ class LocationMetrics:
         gauge = partial(Gauge, registry=registry)
         self._ranks = gauge("elastic_rank_info", "1 for each GPU of a rank", [*LOCATION_LABELS, "state", "self_test"])
         self._checkpoint = gauge("elastic_checkpoint_usable", "0 if a rank could not load from it", ["Hostname"])
+        self._reboots = gauge("elastic_node_needs_reboot", "1 if only a reboot brings a GPU back", ["Hostname"])
         self.verdicts = gauge(
             "elastic_gpu_verdict_timestamp_seconds",
             "When the watchdog last judged a GPU to be unhealthy",
@@ -55,7 +56,10 @@ class LocationMetrics:
             node, self_test = view.hosts.get((rank.rank, rank.incarnation), ""), "failed" * bool(rank.integrity_error)
             for gpu in rank.gpus or ("",):
                 self._ranks.labels(*_locate(rank.rank, gpu, node), rank.state.value, self_test).set(1)
+        self._reboots.clear()
         if (snapshot := view.snapshot) is not None:
+            for node in {*snapshot.capacity, *snapshot.needs_reboot}:
+                self._reboots.labels(node or socket.gethostname()).set(node in snapshot.needs_reboot)
             for gpu in snapshot.gpus_suspect.keys() - {gpu for rank in snapshot.ranks for gpu in rank.gpus}:
                 self._ranks.labels(*_locate("none", gpu), "suspect", "").set(1)
         self._checkpoint.clear()

@@ -167,11 +167,12 @@ class ClientPolicy:
 class HeadHeartbeat:
     """Sent twice a second. `unready_reason` is null if the node's readiness probe should succeed. While
     `moves_pending`, requests may still need the KV blocks of ranks that have left. `client_policy` is null until the
-    node has joined."""
+    node has joined. `allows_resets` of GPUs is set while automation is on."""
 
     unready_reason: str | None
     moves_pending: bool = True
     client_policy: ClientPolicy | None = None
+    allows_resets: bool = False
 
 
 @dataclass(frozen=True)

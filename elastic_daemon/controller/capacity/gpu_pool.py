@@ -100,6 +100,7 @@ class GpuPool:
         self._insufficient_sets: set[tuple[str, ...]] = set()  # reduced GPU sets on which a start failed
         self._barred_retries: dict[str, tuple[int, float]] = {}  # by GPU: retries so far, and the time of the next
         self.suspects: dict[str, str] = {}  # with the reasons; the last choice of any rank
+        self.needs_reboot: dict[str, str] = {}  # by node, with the reasons
         self._replaced: set[str] = set()  # the watchdog lists a missing GPU until another has taken its place
         self._inherited: set[str] = set()  # in use at a supervisor failover, and not reported since
         self._unlocated: set[int] = set()  # ranks that started without an assignment, and have not reported a GPU
@@ -164,8 +165,11 @@ class GpuPool:
 
     def update(self, gpus: Iterable[GpuSeen], now: float) -> None:
         """Apply the watchdog's complete GPU list."""
+        gpus = tuple(gpus)
+        needy = [gpu for gpu in reversed(gpus) if gpu.needs_reboot]
+        self.needs_reboot = {gpu_node(gpu.uuid): f"{gpu_uuid(gpu.uuid)}: {gpu.reason}" for gpu in needy}
         if not self.is_known:
-            self._pending_report = tuple(gpus), now
+            self._pending_report = gpus, now
             return self._adopt_pending_report()
         listed = {gpu.uuid: gpu for gpu in gpus}
         self.worker_nodes = set(map(gpu_node, listed)) - {""}

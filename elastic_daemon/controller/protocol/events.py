@@ -446,6 +446,7 @@ class GpuSeen:
     pci_address: str | None = field(default=None, compare=False)
     serial: str | None = field(default=None, compare=False)
     verdict: VerdictKind = VerdictKind.OK
+    needs_reboot: bool = False  # of its node
 
 
 @dataclass(frozen=True)

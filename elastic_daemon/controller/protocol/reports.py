@@ -129,3 +129,4 @@ class HealthSnapshot:
     cache_generation: int = 0
     gpus_out: Mapping[str, str] = field(default_factory=dict)  # with the reasons
     gpus_suspect: Mapping[str, str] = field(default_factory=dict)
+    needs_reboot: Mapping[str, str] = field(default_factory=dict)  # by node, with the reasons

@@ -109,6 +109,10 @@ class ControlLoop:
     def min_ranks(self) -> int:
         return 1 if self.controller is None else self.controller.core.policy.min_ranks
 
+    def allows_resets(self) -> bool:
+        """Until there is a controller, it is unknown whether an earlier one had automation turned off."""
+        return self.controller is not None and self.controller.automation_enabled
+
     def placement(self) -> PlacementView | None:
         return None if self.controller is None else self.controller.placement
 

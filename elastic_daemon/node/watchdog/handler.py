@@ -20,13 +20,14 @@ from watchdog.heartbeat.writer import page_path
 class WatchedRanks:
     """The GPUs and pids of the `ranks` that a watchdog monitors.
 
-    Detecting a hang needs the heartbeats of all ranks, so only the head node's watchdog gets the other fields.
+    Detecting a hang needs the heartbeats of all ranks, so only the head node's watchdog gets the fields for that.
     """
 
     ranks: Mapping[p.Identity, tuple[tuple[str, ...], tuple[int, ...]]]
     epoch: int = 0
     min_ranks: int = 0
     heartbeat_dir: Path | None = None
+    allows_resets: bool = False  # automation is known to be on
 
 
 @dataclass
@@ -102,6 +103,7 @@ class WatchdogHandler:
             "min_ranks": watched.min_ranks,
             "ranks": rows,
             "released": dict(self.gpus.released),
+            "resettable": [gpu.uuid for gpu in self.last_list.gpus] if self.last_list and watched.allows_resets else [],
             **({"doubted": list(self._flagged)} if self._flagged else {}),
         }
 
@@ -113,7 +115,8 @@ class WatchdogHandler:
         known = self.last_list.gpus if self.last_list else [p.GpuSeen(uuid, True) for uuid in self.gpus.initial or ()]
         vanished = [old for old in known if old.uuid not in {gpu.uuid for gpu in listed}]
         unreplaced = vanished[: max(0, len(known) - len(listed))]
-        self.last_list = NodeGpus((*listed, *(replace(gpu, fit=False, reason=REASON_NOT_LISTED) for gpu in unreplaced)))
+        missing = (replace(gpu, fit=False, reason=REASON_NOT_LISTED, needs_reboot=True) for gpu in unreplaced)
+        self.last_list = NodeGpus((*listed, *missing))
         self._report(self.last_list)
 
     def on_verdict(self, verdict: VerdictBody) -> None:
@@ -138,4 +141,4 @@ class WatchdogHandler:
             if gpu.uuid not in allowed and self.gpus.allowed.record_foreign(gpu):
                 self._events.record("gpu_not_ours", {"gpu": gpu.uuid, "slot": gpu.slot})
         own = sorted((gpu for gpu in body.gpus if gpu.uuid in allowed), key=lambda gpu: gpu.uuid in self.gpus.busy)
-        return tuple(p.GpuSeen(g.uuid, g.fit, g.reason, g.slot, g.serial, g.verdict) for g in own)
+        return tuple(p.GpuSeen(g.uuid, g.fit, g.reason, g.slot, g.serial, g.verdict, g.needs_reboot) for g in own)

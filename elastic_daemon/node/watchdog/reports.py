@@ -64,6 +64,7 @@ class GpuBody(_Body):
     fit: bool
     reason: str = Field("", max_length=2000)
     verdict: p.VerdictKind
+    needs_reboot: bool = False
 
 
 class GpusBody(_Body):

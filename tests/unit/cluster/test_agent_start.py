@@ -183,6 +183,17 @@ async def test_clients_are_refused_until_joined_and_while_the_head_node_is_unres
     assert [*accepted, accepts_clients(node)] == [False, True, False, True, True]
 
 
+async def test_resets_follow_the_automation_of_the_head_node(monkeypatch, tmp_path):
+    node = on_eight_gpus(None, monkeypatch, tmp_path)
+    node._node.ranks, node._head = SimpleNamespace(pids={}), Mock(silent_s=0.0)
+    assert not node.get_watched_ranks().allows_resets
+    for is_on in (False, True):
+        await node._on_message(HeadHeartbeat(None, allows_resets=is_on))
+        assert node.get_watched_ranks().allows_resets is is_on
+    node._head.silent_s = agent.SILENT_AFTER_S
+    assert not node.get_watched_ranks().allows_resets
+
+
 async def test_stopping_agent_accepts_clients_only_while_the_daemon_drains(monkeypatch, tmp_path):
     node = on_eight_gpus(None, monkeypatch, tmp_path)
     node._joined, node._daemon_id, node._stop_after_drain = True, "daemon", AsyncMock()

@@ -119,6 +119,7 @@ def test_body() -> None:
         "capacity",
         "gpus_out",
         "gpus_suspect",
+        "needs_reboot",
         "last_fault",
         "last_exit",
         "watchdog",

@@ -85,6 +85,8 @@ CASES = {
     "no watchdog": ({"elastic_watchdog_up": "0x5"}, 2, ["WatchdogDown"]),
     "verdict in the first minute": ({f"elastic_gpu_verdict_timestamp_seconds{{{GPU}}}": "_ 50x20"}, 1, ["GpuExcluded"]),
     "old verdict": ({f"elastic_gpu_verdict_timestamp_seconds{{{GPU}}}": "_ 50x20"}, 12, []),
+    "reboot": ({'elastic_node_needs_reboot{Hostname="node-a"}': "0 1x5"}, 3, ["NodeNeedsReboot"]),
+    "no reboot": ({'elastic_node_needs_reboot{Hostname="node-a"}': "0x5"}, 3, []),
     "checkpoint": ({'elastic_checkpoint_usable{Hostname="node-a"}': "1 0"}, 1, ["CheckpointUnusable"]),
     "corruption": ({f'elastic_corruption_timestamp_seconds{{{GPU},action="reload"}}': "0"}, 1, ["CorruptionDetected"]),
     "audit": ({f'elastic_corruption_timestamp_seconds{{{GPU},action="none"}}': "0"}, 1, ["AuditInconclusive"]),

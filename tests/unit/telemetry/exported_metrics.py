@@ -17,6 +17,7 @@ EXPORTED = {
     "elastic_autoscale_recommended_ranks": ("gauge", ()),
     "elastic_autoscale_scale_downs_total": ("counter", ()),
     "elastic_build_info": ("gauge", ("model", "version", "engine_version", "vllm_version", "weights", "commit")),
+    "elastic_node_needs_reboot": ("gauge", ("Hostname",)),
     "elastic_checkpoint_usable": ("gauge", ("Hostname",)),
     "elastic_corruption_timestamp_seconds": ("gauge", ("rank", "UUID", "Hostname", "cause", "action")),
     "elastic_gpu_verdict_timestamp_seconds": ("gauge", ("rank", "UUID", "Hostname", "signal", "verdict")),

@@ -19,6 +19,8 @@ from elastic_daemon.controller.health_report import HealthView, WatchdogView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.protocol import (
     AutoscaleReport,
+    GpuSeen,
+    GpusSeen,
     RecoveryKind,
     RecoveryReport,
     RequestCounts,
@@ -91,6 +93,16 @@ def test_scale_downs_are_counted_apart_from_losses() -> None:
         plane.metrics.record_recovery(snapshot.last_shrink)
         assert render_metrics(plane.metrics, plane.health())["elastic_autoscale_scale_downs_total", ""] == 1
     assert render_metrics(plane.metrics)["elastic_recovery_seconds_count", "shrink,total"] == 2
+
+
+def test_need_for_a_reboot_reaches_health_and_metrics_until_it_ends() -> None:
+    plane = FakeControlPlane()
+    for is_lost in (True, False):
+        gpus = GpuSeen("GPU-a", True), GpuSeen("GPU-b@node-b", not is_lost, "lost", needs_reboot=is_lost)
+        plane.dispatch(GpusSeen(gpus))
+        assert plane.health().to_json()["needs_reboot"] == ({"node-b": "GPU-b: lost"} if is_lost else {})
+        samples = render_metrics(plane.metrics, plane.health())
+        assert samples.get(("elastic_node_needs_reboot", "node-b"), 0) == is_lost
 
 
 def test_watchdog_down() -> None:

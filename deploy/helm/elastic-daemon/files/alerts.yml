@@ -189,6 +189,16 @@ groups:
           description: "Signal {{ $labels.signal }}. The event `verdict` has the evidence."
           runbook_url: "docs/operations.md#gpu-excluded"
 
+      - alert: NodeNeedsReboot
+        expr: elastic_node_needs_reboot == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $labels.Hostname }} needs a reboot"
+          description: "A GPU has left the bus, or the driver asks for a reboot. /health has the reason in needs_reboot."
+          runbook_url: "docs/operations.md#node-needs-reboot"
+
       - alert: CheckpointUnusable
         expr: elastic_checkpoint_usable == 0
         for: 0m

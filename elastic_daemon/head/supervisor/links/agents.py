@@ -149,12 +149,13 @@ class AgentLinks:
         get_unready_reason: Callable[[str], str | None],
         are_moves_pending: Callable[[], bool],
         get_client_policy: Callable[[], m.ClientPolicy],
+        allows_resets: Callable[[], bool],
     ) -> None:
         while True:
             for node in self._roster.workers:
                 reason = get_unready_reason(node.name) if node.has_joined else "joining the head node"
                 policy = get_client_policy() if node.has_joined else None
-                self.send(node.name, m.HeadHeartbeat(reason, are_moves_pending(), policy))
+                self.send(node.name, m.HeadHeartbeat(reason, are_moves_pending(), policy, allows_resets()))
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
     def announce_shutdown(self, within_s: float) -> None:

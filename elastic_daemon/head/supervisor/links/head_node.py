@@ -41,7 +41,8 @@ class HeadNodeOwner:
         """The ranks of all nodes, but only the pids on this one."""
         health, pids = self.loop.health_snapshot(), self.reports.roster.nodes[HEAD_NODE].ranks
         ranks = {identity: (gpus, pids.get(identity, ())) for identity, gpus in live_rank_gpus(health).items()}
-        return WatchedRanks(ranks, 0 if health is None else health.epoch, self.loop.min_ranks, self.runtime_dir)
+        epoch = 0 if health is None else health.epoch
+        return WatchedRanks(ranks, epoch, self.loop.min_ranks, self.runtime_dir, self.loop.allows_resets())
 
     def on_zygote_exit(self) -> None:
         self.loop.finish(p.Exit(1, "the zygote exited, which kills its children"))
@@ -59,7 +60,8 @@ class HeadNodeOwner:
 def make_node_config(settings: Settings) -> NodeConfig:
     runs_ranks = settings.local_ranks != 0
     address = settings.hosts_listen.rpartition(":")[0] if settings.hosts_listen and runs_ranks else None
-    return NodeConfig(settings.device, settings.watchdog, settings.watchdog_options, runs_ranks, address)
+    state_dir = settings.effective_state_dir
+    return NodeConfig(settings.device, settings.watchdog, settings.watchdog_options, runs_ranks, address, state_dir)
 
 
 def _has_gpus(settings: Settings, device: Device) -> bool:

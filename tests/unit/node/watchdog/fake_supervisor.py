@@ -32,7 +32,7 @@ class FakeSupervisor:
             p.RankHealth(2, RankState.EXCLUDED, 0.0, "gone", 3, ("GPU-c",)),
         )
         self.health: p.HealthSnapshot | None = dataclasses.replace(SNAPSHOT, ranks=ranks)
-        self.min_ranks = 2
+        self.min_ranks, self.automation = 2, True
         self.dispatched: list[p.Event] = []
         self.cleared: list[int] = []
         self.verdicts = VerdictIntake(
@@ -41,6 +41,9 @@ class FakeSupervisor:
 
     def health_snapshot(self) -> p.HealthSnapshot | None:
         return self.health
+
+    def allows_resets(self) -> bool:
+        return self.automation
 
     def make_handler(self, directory: Path, allowed: GpuAllowList | None = None, *, started=True) -> WatchdogHandler:
         roster, dispatch, unused = Roster(), self.dispatched.append, SimpleNamespace()

@@ -219,7 +219,7 @@ async def test_gpu_list_is_dispatched(client: httpx.AsyncClient, supervisor: Fak
     assert (await client.put("/watchdog/gpus", json={"gpus": GPUS})).status_code == 204
     assert (await client.put("/watchdog/gpus", json={"gpus": []})).status_code == 204
     listed = tuple(p.GpuSeen(g["uuid"], g["fit"], g["reason"], verdict=p.VerdictKind(g["verdict"])) for g in GPUS)
-    vanished = tuple(replace(gpu, fit=False, reason=REASON_NOT_LISTED) for gpu in listed)
+    vanished = tuple(replace(gpu, fit=False, reason=REASON_NOT_LISTED, needs_reboot=True) for gpu in listed)
     assert supervisor.dispatched == [p.GpusSeen(listed), p.GpusSeen(vanished)]
 
 
@@ -260,6 +260,16 @@ def test_vanished_gpu_stays_listed_as_unfit_until_another_replaces_it(supervisor
         handler.on_gpus(GpusBody(gpus=[{"uuid": f"GPU-{name}", "fit": True, "verdict": "ok"} for name in listed]))
     seen = [{gpu.uuid[-1]: gpu.fit for gpu in event.gpus} for event in supervisor.dispatched]
     assert seen == [{"a": True, "b": False}] * 2 + [{"a": True, "c": True}]
+
+
+def test_only_own_gpus_may_be_reset_or_need_a_reboot(supervisor, tmp_path):
+    handler = supervisor.make_handler(tmp_path, GpuAllowList("GPU-a"))
+    assert not parse_bindings(handler.bindings()).resettable
+    handler.on_gpus(GpusBody(gpus=[{**gpu, "needs_reboot": True} for gpu in GPUS]))
+    assert [(gpu.uuid, gpu.needs_reboot) for gpu in supervisor.dispatched[0].gpus] == [("GPU-a", True)]
+    assert parse_bindings(handler.bindings()).resettable == {"GPU-a"}
+    supervisor.automation = False
+    assert not parse_bindings(handler.bindings()).resettable
 
 
 async def test_foreign_gpus_are_filtered_and_reported_once(supervisor: FakeSupervisor, tmp_path: Path) -> None:
