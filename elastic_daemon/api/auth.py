@@ -43,11 +43,19 @@ class AuthFailure(NamedTuple):
 
 @dataclass(frozen=True)
 class AuthRules:
-    """`keys` are the API keys, and `admin_key` authorizes every route. `loopback` means that the port is local."""
+    """`keys` are the API keys, and `admin_key` authorizes every route. `loopback` means that the port is local.
+
+    Once any key is set, only keys give access. Without any, a local caller stands in for the holder of the admin key.
+    """
 
     keys: tuple[str, ...] = field(repr=False)
     loopback: bool
     admin_key: str | None = field(default=None, repr=False)
+    has_gateway_key: bool = False
+
+    @property
+    def is_keyless(self) -> bool:
+        return not (self.keys or self.admin_key is not None or self.has_gateway_key)
 
     def has_key(self, authorization: str | None) -> bool:
         """Return whether the header carries an API key or the admin key."""
@@ -82,18 +90,20 @@ class AuthRules:
         return None
 
     async def check_caller(self, scope: Scope) -> AuthFailure | None:
-        """Where no key guards a control route, reserve it for those who could also signal the daemon's processes.
+        """Without any key, reserve control routes for those who could also signal the daemon's processes.
 
         Routes that only read are open on a loopback address.
         """
         path = scope["path"]
         if needs_admin(scope.get("method", "GET"), path):
-            if self.admin_key is None and (objection := await find_caller_objection(scope)) is not None:
+            if self.is_keyless and (objection := await find_caller_objection(scope)) is not None:
                 return AuthFailure(403, f"this route requires an admin key, because {objection}. {ADMIN_HINT}")
         elif not self.loopback and is_control_path(path) and not (path in PROBE_PATHS or is_dashboard_path(path)):
             headers = Headers(scope=scope)
             if self.has_key(get_authorization(headers)):
                 return None
+            if not self.is_keyless:
+                return AuthFailure(403, "this route requires an API key or the admin key")
             # The user's own browser is a local caller too, even for a page that has rebound its name to loopback.
             if not _names_loopback(headers) or await find_caller_objection(scope) is not None:
                 return AuthFailure(403, "this route requires an API key unless the caller is local. Use --api-key")
@@ -117,23 +127,24 @@ class AuthRules:
             if self.has_key(authorization):
                 return AuthFailure(403, "this route requires the admin key, not an API key")
             return AuthFailure(401, "the admin key is required")
-        if self.keys and not self.has_key(authorization):  # necessary, but not sufficient: see `check_caller`
+        if self.is_keyless:
+            return None  # `check_caller` decides
+        if self.keys and not self.has_key(authorization):
             return AuthFailure(401, "a valid API key is required")
-        return None
+        return AuthFailure(403, f"this route requires an admin key, because the daemon has other keys. {ADMIN_HINT}")
 
     def _check_browser_headers(self, headers: Headers, *, has_body: bool) -> AuthFailure | None:
         """Prevent cross-site request forgery: a page that an operator visits must not be able to remove GPUs."""
         hosts = [host.lower() for host in headers.getlist("host")]
         sites = [site.lower() for site in headers.getlist("sec-fetch-site")]
-        has_keys = bool(self.keys) or self.admin_key is not None
-        if not has_keys and not _names_loopback(headers):
+        if self.is_keyless and not _names_loopback(headers):
             return AuthFailure(403, f"without a key, Host must be localhost or a loopback address. {ADMIN_HINT}")
         # Browsers send Sec-Fetch-Site even where they omit Origin, as for an image, and a page cannot forge it.
         if any(site not in ("same-origin", "none") for site in sites):
             return AuthFailure(403, "control routes reject cross-origin requests")
         # Over plain HTTP that header is missing, and a rebound page counts as same-origin, so Origin must match Host.
         # A proxy may rewrite Host, so "same-origin" suffices together with a key, which a rebound page lacks.
-        trusted = sites == ["same-origin"] and has_keys
+        trusted = sites == ["same-origin"] and not self.is_keyless
         if not trusted and any([_origin_authority(origin)] != hosts for origin in headers.getlist("origin")):
             hint = f": Origin must be http://{hosts[0]}, so a proxy must forward Host" if len(hosts) == 1 else ""
             return AuthFailure(403, f"control routes reject cross-origin requests{hint}")
@@ -144,7 +155,7 @@ class AuthRules:
 
 def make_auth_rules(settings: Settings) -> AuthRules:
     admin_key = settings.admin_key.get_secret_value() if settings.admin_key is not None else None
-    return AuthRules(settings.api_key, is_loopback(settings.host), admin_key)
+    return AuthRules(settings.api_key, is_loopback(settings.host), admin_key, settings.gateway_secret is not None)
 
 
 def get_authorization(headers: Headers) -> str | None:

@@ -1,6 +1,7 @@
 """Decides whether a request over TCP comes straight from a local process of the daemon's user or of root.
 
 A loopback address proves little: every local user has one, and so has a reverse proxy with all its clients.
+A relay is recognized by what it does: it takes connections. This matters only where no key is set.
 """
 
 import asyncio
@@ -24,11 +25,7 @@ FORWARDING_HEADER_PREFIXES = (
     b"cf-connecting-ip", b"x-envoy-",
 )  # fmt: skip
 
-PROXY_PROGRAMS = frozenset({
-    "nginx", "openresty", "angie", "haproxy", "envoy", "caddy", "traefik", "httpd", "apache2", "socat", "stunnel",
-    "stunnel4", "docker-proxy", "systemd-socket-",
-})  # fmt: skip
-"""Process names, which the kernel cuts to 15 characters. These programs can relay a request without marking it."""
+TCP_ESTABLISHED, TCP_LISTEN, UNIX_STREAM = "01", "0A", "0001"  # as the kernel's tables spell them
 
 Address = tuple[str, int]
 
@@ -54,8 +51,18 @@ def _check_peer(client: Address, server: Address) -> str | None:
     peer = find_tcp_socket(client, server)
     if peer is None or peer.uid not in (0, os.geteuid()):
         return "the connection does not belong to the daemon's user or root"
-    if (program := _find_proxy_program(peer)) is not None:
-        return f"the connection comes from {program}"
+    holders = _find_holders(peer.inode)
+    # Linux hides root's processes from other users, so that only the socket's owner can be known.
+    if not holders and not peer.uid == 0 != os.geteuid():
+        return "the process that made the connection cannot be inspected"
+    holders.pop(os.getpid(), None)  # this one listens, but relays only over Unix sockets
+    try:
+        inbound = _list_inbound_sockets() if holders else set()
+    except OSError:
+        return "the kernel does not list its sockets"
+    for pid, sockets in holders.items():
+        if sockets & inbound:
+            return f"the connection comes from process {pid}, which takes connections itself, as a proxy does"
     # A proxy closes the socket when its client hangs up, and the search then misses it.
     return None if find_tcp_socket(client, server) == peer else "the connection has closed"
 
@@ -86,14 +93,44 @@ def _spell(family: socket.AddressFamily, host: str, port: int) -> str:
     return "".join(f"{word:08X}" for (word,) in words) + f":{port:04X}"
 
 
-def _find_proxy_program(peer: TcpSocket) -> str | None:
-    """Return the name of the proxy that holds the socket, among the processes that this one may inspect."""
+def _find_holders(inode: int) -> dict[int, set[int]]:
+    """Return all sockets of each process that holds this one, among the processes that this one may inspect."""
+    holders = {}
     for process in PROC.glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has exited, or is another user's
-            name = (process / "comm").read_text(errors="replace").strip()
-            if name in PROXY_PROGRAMS and f"socket:[{peer.inode}]" in _open_files(process):
-                return name
-    return None
+        with contextlib.suppress(OSError):  # it has exited, or is hidden
+            names = (name for name in _open_files(process) if name.startswith("socket:["))
+            if inode in (sockets := {int(name.removeprefix("socket:[")[:-1]) for name in names}):
+                holders[int(process.name)] = sockets
+    return holders
+
+
+def _list_inbound_sockets() -> set[int]:
+    """Return the sockets that listen or were accepted. The kernel does not record the latter, so ports must tell."""
+    rows = [
+        (int(row[1][-4:], 16), int(row[2][-4:], 16), row[3], int(row[9]))
+        for table in ("tcp", "tcp6")
+        for row in _read_table(table)
+    ]
+    listening = {port for port, _, state, _ in rows if state == TCP_LISTEN}
+    low, high = map(int, (PROC / "sys/net/ipv4/ip_local_port_range").read_text().split())
+
+    def is_outgoing(port: int, remote_port: int, state: str) -> bool:
+        if port in listening or not low <= port <= high:
+            return False
+        # A relay for a single connection closes its listener, which may have had an ephemeral port.
+        return state != TCP_ESTABLISHED or remote_port in listening or not low <= remote_port <= high
+
+    named = {int(row[6]) for row in _read_table("unix") if len(row) > 7 and row[4] == UNIX_STREAM}  # clients have none
+    return named | {inode for port, remote_port, state, inode in rows if not is_outgoing(port, remote_port, state)}
+
+
+def _read_table(name: str) -> list[list[str]]:
+    try:
+        return [row.split() for row in (PROC / "self" / "net" / name).read_text("latin-1").split("\n")[1:-1]]
+    except FileNotFoundError:
+        if name == "tcp6":  # the kernel has no IPv6
+            return []
+        raise
 
 
 def _open_files(process: Path) -> Iterator[str]:

@@ -24,6 +24,7 @@ ELASTIC_EP_FLAGS = """
 """The flags that vLLM's own test and example of Elastic EP use."""
 
 FEW_PROMPTS = PROMPTS[:4]
+ADMIN_KEY = "needed-beside-a-gateway-key"
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +32,8 @@ def daemon(tmp_path_factory):
     """Each rank has half of the experts, so a loss takes the only replica of some. Each test fails another rank."""
     directory = tmp_path_factory.mktemp("m")
     flags = *ELASTIC_EP_FLAGS.split(), "--survive-losses", "1", "--gateway-key", str(write_key(directory / "key", KEY))
-    with Cluster(directory / "run", *flags, env={"RAY_ADDRESS": "local", "ELASTIC_RESTORE": "auto"}) as running:
+    env = {"RAY_ADDRESS": "local", "ELASTIC_RESTORE": "auto", "ELASTIC_ADMIN_KEY": ADMIN_KEY}
+    with Cluster(directory / "run", *flags, env=env) as running:
         assert not running.events("no_loss_survivable") and not running.logged("flag_without_effect")
         yield running
 
@@ -50,7 +52,8 @@ def get_health(cluster):
 
 
 def scale(cluster, size):
-    response = httpx.post(f"{cluster.url}/scale_elastic_ep", json={"new_data_parallel_size": size}, timeout=120)
+    body, headers = {"new_data_parallel_size": size}, {"Authorization": f"Bearer {ADMIN_KEY}"}
+    response = httpx.post(f"{cluster.url}/scale_elastic_ep", json=body, headers=headers, timeout=120)
     assert (response.status_code, len(cluster.active())) == (200, size), response.text
 
 

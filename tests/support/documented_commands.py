@@ -154,7 +154,7 @@ RUN_BY_OTHER_TESTS = (
     (r"elastic-daemon drill --fault corrupt", "tests/e2e/cli/test_drill.py", '"--fault", "corrupt"'),
     (r"elastic-daemon gateway\b", "bench/lib/gateway.py", '"gateway", "--port"'),
     (r"curl -s \S+:8080/readyz", "tests/unit/gateway/test_process.py", '"/readyz"'),
-    (r"elastic-daemon reload --url", "tests/unit/gateway/test_process.py", 'post("/reload"'),
+    (r"elastic-daemon reload --url", "tests/support/gateway.py", '"reload"'),
     (r"GATEWAY_API_BASE=.* litellm ", "tests/e2e/gateway/test_router.py", "deploy/litellm/config.yaml"),
     (r"kill -STOP ", "tests/e2e/gpu_health/test_hung_rank.py", "SIGSTOP"),
     (r"systemd-analyze security", "tests/unit/project/test_units.py", '"systemd-analyze", "security"'),

@@ -221,7 +221,8 @@ def test_a_replaced_head_that_gets_its_address_back_leaves_the_ranks_running(soc
             second = deployment.start_head("b", ports[0]).__enter__()
         finally:
             signal_all(first, signal.SIGCONT)
-        httpx.post(f"{second.url}/ranks/3/drain", json={}, timeout=60).raise_for_status()
+        with second.control_client() as client:  # over TCP, this process is refused as a proxy
+            client.post("/ranks/3/drain", json={}).raise_for_status()
         second.wait_for(lambda: 3 not in rank_pids(second))
         pids = rank_pids(second)
         crash_during_a_stream(second)

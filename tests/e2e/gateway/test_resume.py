@@ -116,10 +116,12 @@ def test_clients_can_neither_see_nor_forge_a_journal(daemon, tmp_path):
         assert tokens(gateway.wait_until_ready().url, forged_body, forged_headers | guessed) == expected
 
 
-def test_the_gateway_is_no_local_caller(daemon, tmp_path):
+def test_a_gateway_key_leaves_admin_routes_to_the_socket(daemon, tmp_path):
     scale = {"new_data_parallel_size": 2}
     with Gateway(tmp_path, daemon.url) as gateway:
         assert gateway.wait_until_ready().get("/v1/models").json()["data"][0]["id"] == "tiny-moe"
         assert gateway.get("/health").json()["status"] == "ok"
         assert httpx.post(f"{gateway.url}/scale_elastic_ep", json=scale).status_code == 403
-    assert httpx.post(f"{daemon.url}/scale_elastic_ep", json=scale, timeout=60).status_code == 200
+    assert httpx.post(f"{daemon.url}/scale_elastic_ep", json=scale).status_code == 403
+    with daemon.control_client() as client:
+        assert client.post("/scale_elastic_ep", json=scale).status_code == 200

@@ -1,6 +1,7 @@
 """Authorization for each combination of listen address, key, method, Origin and Host."""
 
 import itertools
+from dataclasses import replace
 from typing import Any
 
 import httpx
@@ -12,8 +13,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from elastic_daemon.api.auth import AuthMiddleware, AuthRules
+from elastic_daemon.api.auth import AuthMiddleware, AuthRules, make_auth_rules
 from elastic_daemon.api.listeners import is_loopback
+from elastic_daemon.api.paths import ADAPTER_PATHS
+from elastic_daemon.settings.schema import Settings
 
 PATHS = ("/health", "/livez", "/readyz", "/metrics", "/events", "/experts", "/v1/completions", "/tokenize", "/docs")
 OPERATION_PATHS = (
@@ -175,8 +178,10 @@ def expected(rules: AuthRules, key: str | None, host: str, origin: str | None, c
     """An independent implementation of the rules in docs/security.md."""
     loopback_host = host in LOOPBACK_HOSTS
     needed = [rules.admin_key] if rules.admin_key is not None else list(rules.keys)
+    if key in rules.keys:
+        return 403
     if needed and key not in needed:
-        return 403 if key in rules.keys else 401
+        return 401
     if not needed and not loopback_host:
         return 403
     if origin is not None and origin != f"http://{host}":
@@ -209,7 +214,7 @@ async def test_operation_authorization_matrix(loopback: bool, keys: tuple[str, .
                 assert status == expected(rules, key, host, origin, content_type), (method, path, headers)
                 assert required is None or status in (401, 403)
                 seen.add(status)
-    assert seen == {200, 403, 415} | ({401} if keys or admin_key else set())
+    assert seen == ({403} if keys and not admin_key else {200, 403, 415}) | ({401} if keys or admin_key else set())
 
 
 @pytest.mark.parametrize("path", OPERATION_PATHS)
@@ -222,6 +227,24 @@ async def test_every_operation_path_is_protected(path: str) -> None:
     assert await operation_status(keyed, path, authorization=f"Bearer {ADMIN_KEY}") == 200
     for method in ("PUT", "DELETE", "PATCH"):
         assert await operation_status(keyed, path, method) == 401
+
+
+@pytest.mark.parametrize("path", [*OPERATION_PATHS, *ADAPTER_PATHS, "/reload", "/diagnostics", "/experts/verify"])
+@pytest.mark.parametrize("rules", [AuthRules((API_KEY,), True), AuthRules((), True, has_gateway_key=True)])
+async def test_any_key_closes_admin_routes_to_local_callers(rules: AuthRules, path: str) -> None:
+    assert await operation_status(rules, path, authorization=f"Bearer {API_KEY}") == 403
+    assert await operation_status(replace(rules, admin_key=ADMIN_KEY), path, authorization=f"Bearer {ADMIN_KEY}") == 200
+
+
+@pytest.mark.parametrize("rules", [AuthRules((), False, ADMIN_KEY), AuthRules((), False, has_gateway_key=True)])
+async def test_any_key_hides_the_state_from_local_callers_on_a_public_address(rules: AuthRules) -> None:
+    async with client(rules, local=True) as http:
+        assert [(await http.get(path)).status_code for path in ("/events", "/readyz")] == [403, 200]
+
+
+def test_the_gateway_key_counts_as_a_key() -> None:
+    assert make_auth_rules(Settings()).is_keyless
+    assert not make_auth_rules(Settings().with_gateway_secret("secret")).is_keyless
 
 
 @pytest.mark.parametrize("host", LOOPBACK_HOSTS)
@@ -330,7 +353,7 @@ async def test_verify_experts_needs_admin_rights(method: str) -> None:
         assert await verify(keyless, host="localhost:8000", sec_fetch_site=site) == status
     assert await verify(AuthRules((), loopback=False), host="localhost:8000") == 403
     keyed = AuthRules((API_KEY,), loopback=True)
-    assert [await verify(keyed, authorization=f"Bearer {key}") for key in ("wrong", API_KEY)] == [401, 200]
+    assert [await verify(keyed, authorization=f"Bearer {key}") for key in ("wrong", API_KEY)] == [401, 403]
     both = AuthRules((API_KEY,), loopback=False, admin_key=ADMIN_KEY)
     assert [await verify(both, authorization=f"Bearer {key}") for key in ("", API_KEY, ADMIN_KEY)] == [401, 403, 200]
 
@@ -348,9 +371,9 @@ async def test_dashboard_behind_a_proxy_that_rewrites_host() -> None:
     """Sec-Fetch-Site is trusted only together with a key, because a DNS-rebound page is same-origin too."""
     page = {"host": "upstream:8000", "origin": "https://ops.example"}
     admin = AuthRules((), loopback=False, admin_key=ADMIN_KEY)
-    keyed = AuthRules((API_KEY,), loopback=True)
-    for rules, key in ((admin, ADMIN_KEY), (keyed, API_KEY)):
-        bearer = {"authorization": f"Bearer {key}"}
+    keyed = AuthRules((API_KEY,), loopback=True, admin_key=ADMIN_KEY)
+    for rules in (admin, keyed):
+        bearer = {"authorization": f"Bearer {ADMIN_KEY}"}
         assert await operation_status(rules, **page, **bearer, sec_fetch_site="same-origin") == 200
         for site in ({}, {"sec_fetch_site": "none"}, {"sec_fetch_site": "cross-site"}):
             assert await operation_status(rules, **page, **bearer, **site) == 403

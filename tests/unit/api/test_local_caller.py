@@ -1,9 +1,11 @@
-"""Without an admin key, only a direct caller of the daemon's user or root gets admin routes. All sockets are real."""
+"""Without any key, only a direct caller of the daemon's user or root gets admin routes. All sockets are real."""
 
+import asyncio
 import contextlib
 import os
 import socket
 import ssl
+import sys
 
 import httpx
 import pytest
@@ -61,13 +63,60 @@ async def test_the_daemons_user_needs_no_key_over_tls(tmp_path):
         assert (await post(f"https://localhost:{port}{SCALE}", verify=context)).status_code == 200
 
 
-@pytest.mark.parametrize(("owner", "status"), [(0, 200), (1000, 200), (1001, 403)])
-async def test_an_api_key_does_not_make_another_user_an_admin(monkeypatch, owner, status):
+@pytest.mark.parametrize(
+    ("daemons_user", "owner", "is_hidden", "status"),
+    [
+        (1000, 1000, False, 200),
+        (1000, 1001, False, 403),
+        (1000, 1000, True, 403),
+        (1000, 0, True, 200),
+        (0, 0, True, 403),
+    ],
+)
+async def test_only_root_may_be_hidden_and_only_without_keys(monkeypatch, daemons_user, owner, is_hidden, status):
     monkeypatch.setattr(local_caller, "find_tcp_socket", lambda *ends: find_tcp_socket(*ends)._replace(uid=owner))
-    async with daemon(api_key=("key",)) as port:
-        monkeypatch.setattr(os, "geteuid", lambda: 1000)
-        assert (await post(f"http://127.0.0.1:{port}{SCALE}", KEY)).status_code == status
-        assert (await post(f"http://127.0.0.1:{port}/v1/completions", KEY)).status_code == 200
+    if is_hidden:
+        monkeypatch.setattr(local_caller, "_open_files", lambda _: ())
+    async with daemon() as keyless, daemon(api_key=("key",)) as keyed:
+        monkeypatch.setattr(os, "geteuid", lambda: daemons_user)
+        assert (await post(f"http://127.0.0.1:{keyless}{SCALE}")).status_code == status
+        assert (await post(f"http://127.0.0.1:{keyed}{SCALE}", KEY)).status_code == 403
+        assert (await post(f"http://127.0.0.1:{keyed}/v1/completions", KEY)).status_code == 200
+
+
+CALLER = """
+import http.client, os, socket, sys
+
+def accept_one(family, address):
+    with socket.create_server(address, family=family) as listener:
+        client = socket.socket(family)
+        client.connect(listener.getsockname())
+        return client, listener.accept()[0]
+
+port = int(sys.argv[1])
+held = eval(sys.argv[2])
+connection = http.client.HTTPConnection("127.0.0.1", port)
+connection.request("POST", "/automation", "{}", {"Content-Type": "application/json"})
+print(connection.getresponse().status)
+"""
+
+
+@pytest.mark.parametrize(
+    ("other_sockets", "status"),
+    [
+        ("None", 200),
+        ("socket.socketpair(), socket.create_connection(('127.0.0.1', port))", 200),
+        ("socket.create_server(('127.0.0.1', 0))", 403),
+        ("socket.create_server(('::1', 0), family=socket.AF_INET6)", 403),
+        ("accept_one(socket.AF_INET, ('127.0.0.1', 0))", 403),
+        ("accept_one(socket.AF_UNIX, f'\\0relay-{os.getpid()}')", 403),
+    ],
+)
+async def test_any_program_that_takes_connections_is_a_relay(other_sockets, status):
+    async with daemon() as port:
+        command = sys.executable, "-S", "-c", CALLER, str(port), other_sockets
+        caller = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+        assert int((await caller.communicate())[0]) == status
 
 
 def test_the_kernel_names_the_owner_only_while_the_socket_is_open():
@@ -89,13 +138,12 @@ async def test_forwarding_headers_close_admin_routes_and_never_name_the_peer(hea
         assert served.json() == {"client": "127.0.0.1"}
 
 
-@pytest.mark.parametrize("keys", [(), ("key",)])
 @pytest.mark.parametrize(
     ("directives", "reason"),
-    [("proxy_http_version 1.0;", "HTTP/1.0"), ('proxy_http_version 1.1; proxy_set_header Connection "";', "nginx")],
+    [("proxy_http_version 1.0;", "HTTP/1.0"), ('proxy_http_version 1.1; proxy_set_header Connection "";', "proxy")],
 )
-async def test_nginx_of_the_same_user_serves_all_but_admin_routes(tmp_path, keys, directives, reason):
-    async with daemon(api_key=keys) as port:
+async def test_nginx_of_the_same_user_serves_all_but_admin_routes(tmp_path, directives, reason):
+    async with daemon() as port:
         with nginx(tmp_path, port, directives) as url:
             refused = await post(url + SCALE, KEY)
             assert refused.status_code == 403 and reason in refused.text

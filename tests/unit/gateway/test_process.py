@@ -153,11 +153,11 @@ async def test_a_reload_adds_drains_and_removes_daemons(tmp_path):
             async with httpx.AsyncClient(base_url=gateway.url, timeout=60) as client:
                 running = await open_stream(client, old)
                 file.write_text(f"{old.url} weight=0\n{new.url}\n")
-                assert (await client.post("/reload", json={})).json()["applied"] == ["upstreams"]
+                assert json.loads((await asyncio.to_thread(gateway.reload)).stdout)["applied"] == ["upstreams"]
                 await finish(*await open_stream(client, new))
                 file.write_text(f"{new.url} wait=1\n")
-                assert (await client.post("/reload", json={})).status_code == 400
-                assert (await client.post("/reload", json={}, headers={"Via": "a proxy"})).status_code == 403
+                assert (await asyncio.to_thread(gateway.reload)).returncode == 2
+                assert (await client.post("/reload", json={})).status_code == 403, "this process listens, like a proxy"
                 file.write_text(new.url)
                 gateway.process.send_signal(signal.SIGHUP)
                 await asyncio.to_thread(gateway.wait_for, lambda: gateway.count("upstream_ready") == 1)
