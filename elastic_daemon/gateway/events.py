@@ -16,6 +16,7 @@ from elastic_daemon.gateway.decisions.fleet import describe_state
 from elastic_daemon.gateway.decisions.protocol import Daemon
 from elastic_daemon.gateway.metrics import Key, sum_by_reason
 from elastic_daemon.node.runtime.shared_memory import SharedRecord
+from elastic_daemon.telemetry.events import draw_first_id
 
 MAX_EVENTS: Final = 500
 POLL_INTERVAL_S: Final = 0.5
@@ -38,7 +39,8 @@ class GatewayEvents:
 
     def _add(self, name: str, **fields: object) -> None:
         events = self.after(0)[1 - MAX_EVENTS :]
-        events.append({"id": events[-1]["id"] + 1 if events else 1, "time": time.time(), "event": name, **fields})
+        id_ = events[-1]["id"] + 1 if events else draw_first_id()
+        events.append({"id": id_, "time": time.time(), "event": name, **fields})
         self._record.write(json.dumps(events).encode())
 
     def record_changes(self, daemons: Collection[Daemon], values: Counter[Key]) -> None:

@@ -3,10 +3,11 @@
 import asyncio
 import json
 import logging
+import secrets
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from itertools import takewhile
 from typing import Any, Final, NamedTuple, Protocol
 
 import structlog
@@ -14,6 +15,9 @@ import structlog
 log = structlog.get_logger("elastic_daemon")
 
 MAX_EVENTS = 2000
+MAX_EVENT_ID: Final = (1 << 53) - 1
+"""JavaScript and jq read larger numbers inexactly."""
+MAX_STORED_BYTES: Final = 1 << 19
 
 WARNING_EVENTS: Final = frozenset({
     "certificate_unreadable", "experimental", "fence_prolonged", "frontend_not_in_step", "gpu_barred", "gpu_not_ours",
@@ -51,6 +55,14 @@ def get_event_level(name: str, fields: Mapping[str, Any]) -> int:
     return logging.ERROR if name in ERROR_EVENTS else logging.WARNING if name in WARNING_EVENTS else logging.INFO
 
 
+def draw_first_id(above: int = 0) -> int:
+    """Return where a log begins that cannot know its predecessors' ids. A random place is far from all of them.
+
+    Their readers get all of its events, since their ids are either before its oldest or after its newest.
+    """
+    return above + 1 + secrets.randbelow(max((MAX_EVENT_ID - above) // 8, 1))
+
+
 class Event(NamedTuple):
     id: int
     name: str
@@ -66,33 +78,36 @@ class LineStore(Protocol):
 
 
 class EventLog:
-    """The latest events, numbered from 1. Readers can wait for more."""
+    """The latest events. Their ids rise, with gaps. Readers can wait for more."""
 
-    def __init__(self, store: LineStore | None = None) -> None:
-        """Load the events in `store`, and add all later ones to it."""
-        self._store = store
+    def __init__(self, store: LineStore | None = None, first_id: int = 1) -> None:
+        """Load the events in `store`, and add all later ones to it. Those get no id below `first_id`."""
+        self._store, self._first_id = store, first_id
+        self.evicted_id = 0  # of the newest event that is no longer kept
         self._events: deque[Event] = deque(maxlen=MAX_EVENTS)
         self._updated = asyncio.Event()
         self.closed = False
         for line in () if store is None else store.lines():
             fields = json.loads(line)
-            self._events.append(Event(fields["id"], fields["event"], fields, line.decode()))
+            self._keep(Event(fields["id"], fields["event"], fields, line.decode()))
 
     @property
     def newest_id(self) -> int:
         return self._events[-1].id if self._events else 0
 
-    @property
-    def oldest_id(self) -> int:
-        return self._events[0].id if self._events else 1
+    def _keep(self, event: Event) -> None:
+        if len(self._events) == self._events.maxlen:
+            self.evicted_id = self._events[0].id
+        self._events.append(event)
 
     def record(self, name: str, fields: Mapping[str, Any]) -> None:
-        id_ = self.newest_id + 1
-        event = {"id": id_, "time": time.time(), "event": name, **fields}
+        id_ = max(self.newest_id + 1, self._first_id)
+        header = {"id": id_, "time": time.time(), "event": name}
+        event = {**header, **fields}
         text = json.dumps(event, default=str)
-        self._events.append(Event(id_, name, event, text))
-        if self._store is not None:
-            self._store.append(text.encode())
+        self._keep(Event(id_, name, event, text))
+        if self._store is not None:  # it would drop a huge line, and the next supervisor would use that id again
+            self._store.append((text if len(text) <= MAX_STORED_BYTES else json.dumps(header)).encode())
         log.log(get_event_level(name, fields), name, **fields)
         self._notify_readers()
 
@@ -106,10 +121,11 @@ class EventLog:
         self._updated = asyncio.Event()
 
     def after(self, event_id: int) -> Iterator[Event]:
-        """Return the retained events after `event_id`. A future id comes from an earlier daemon, and returns all."""
+        """Return the retained events after `event_id`. A future id comes from another log, and returns all."""
         if event_id > self.newest_id:
             event_id = 0
-        return islice(tuple(self._events), max(0, event_id + 1 - self.oldest_id), None)
+        newer = list(takewhile(lambda event: event.id > event_id, reversed(self._events)))
+        return iter(newer[::-1])
 
     def since(self, event_id: int) -> list[dict[str, Any]]:
         return [event.fields for event in self.after(event_id)]

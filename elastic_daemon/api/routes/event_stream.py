@@ -73,17 +73,17 @@ class EventStreams:
         await send({"type": "http.response.start", "status": 200, "headers": SSE_HEADERS})
         events = self._source.events
         last_id = since if since <= events.newest_id else 0
-        if last_id < events.oldest_id - 1:
-            await self._send(send, f": events {last_id + 1} to {events.oldest_id - 1} are no longer kept\n\n")
-            last_id = events.oldest_id - 1
+        if last_id < (evicted_id := events.evicted_id):
+            await self._send(send, f": events {last_id + 1} to {evicted_id} are no longer kept\n\n")
+            last_id = evicted_id
         while True:
             for count, event in enumerate(events.after(last_id), 1):
                 await self._send(send, f"id: {event.id}\nevent: {event.name}\ndata: {event.text}\n\n")
                 last_id = event.id
                 if count % MAX_BURST_EVENTS == 0:
                     await asyncio.sleep(0)
-                if last_id < events.oldest_id - 1:
-                    raise SlowReaderError(f"the reader is at event {last_id}, but the log starts at {events.oldest_id}")
+                if last_id < events.evicted_id:
+                    raise SlowReaderError(f"the reader is at event {last_id}, but the log has dropped later ones")
             if events.closed:
                 return await send({"type": "http.response.body", "body": b""})
             try:

@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
-from functools import partial
 from typing import Any
 
 import httpx
@@ -67,17 +66,14 @@ def follow_events(endpoint: DaemonEndpoint) -> Iterator[dict[str, Any]]:
         DaemonRefused: the daemon requires a key, or has too many readers.
         DaemonUnreachable: the first request fails, or later ones fail for `RECONNECT_TIMEOUT_S`.
     """
-    last: dict[str, Any] | None = None
+    last_id = 0
     endpoint.health()
     while True:
-        for event in _stream_events(endpoint, last["id"] if last else 0):
-            last = event
+        for event in _stream_events(endpoint, last_id):
+            last_id = event["id"]
             yield event
         time.sleep(RECONNECT_DELAY_S)
-        if last is None:
-            _retry_until_reachable(endpoint.health)
-        elif _retry_until_reachable(partial(_is_restarted, endpoint, last)):
-            last = None
+        _retry_until_reachable(endpoint.health)
 
 
 def _retry_until_reachable[T](request: Callable[[], T]) -> T:
@@ -92,13 +88,6 @@ def _retry_until_reachable[T](request: Callable[[], T]) -> T:
         before_sleep=warn_once,
         reraise=True,
     )(request)
-
-
-def _is_restarted(endpoint: DaemonEndpoint, last: Mapping[str, Any]) -> bool:
-    """Return whether the daemon has restarted since event `last`, which resets the event ids."""
-    return not any(
-        (event["id"], event["time"]) == (last["id"], last["time"]) for event in endpoint.events(last["id"] - 1)
-    )
 
 
 def _stream_events(endpoint: DaemonEndpoint, since: int) -> Iterator[dict[str, Any]]:

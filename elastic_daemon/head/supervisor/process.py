@@ -78,7 +78,9 @@ class Supervisor:
         self._started_at = time.monotonic()
         self._has_served = predecessor is not None and predecessor.controller.served
         self._terminal = TerminalMonitor(has_controlling_terminal, sighup_ignored=resources.sighup_ignored)
-        self.links = links = build_links(lambda: self.settings, resources, predecessor, self._open_public_port)
+        self.links = links = build_links(
+            lambda: self.settings, resources, predecessor, self._open_public_port, previous.next_event_id
+        )
         port = int(resources.listeners[0].getsockname()[1])
         self._record_start(resources, port, previous)
         self._reloader = Reloader(sources, settings, self._apply_settings, links.events)

@@ -13,6 +13,7 @@ from elastic_daemon.settings.schema import Settings
 HISTORY_PREFIX: Final = "history-"
 RUN_FILE, EVENTS_FILE, EXIT_FILE = "run.json", "events.json", "exit.json"
 RECOVERIES_FILE, DIAGNOSTICS_FILE, STATUS_FILE = "recoveries.json", "diagnostics.json", "status.json"
+EVENT_IDS_FILE: Final = "event-ids.json"
 
 STATE_DIR_LINK: Final = "scratch/state-dir"
 """In the runtime directory. A crash leaves it behind."""

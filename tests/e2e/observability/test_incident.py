@@ -122,9 +122,10 @@ def test_incident_from_the_fault_to_the_bundle(socket_dir, tmp_path, chromium):
         assert total(cluster, "elastic_requests_lost_total") > 0
         assert total(cluster, "elastic_recovery_seconds_count", kind="shrink", phase="total") == 1
         events = [json.loads(line) for line in command(cluster, "events", "--json").stdout.splitlines()]
-        assert [event["id"] for event in events] == list(range(1, len(events) + 1))
+        ids = [event["id"] for event in events]
+        assert ids == sorted(set(ids))
         assert {"verdict", "unplanned_restart", "requests_lost"} <= {event["event"] for event in events}
 
     with Cluster(socket_dir / "run", *flags, "-dp", "2", env=SECRETS) as cluster:
         assert total(cluster, "elastic_unplanned_restarts_total") == total(cluster, "elastic_requests_lost_total") == 0
-        assert [event["id"] for event in cluster.events("starting")] == [1]
+        assert [event["id"] > ids[-1] for event in cluster.events("starting")] == [True]

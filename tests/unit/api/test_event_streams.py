@@ -12,7 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from elastic_daemon.api.routes import event_stream
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.event_stream import MAX_STREAMS
-from elastic_daemon.telemetry.events import MAX_EVENTS
+from elastic_daemon.node.runtime.shared_memory import SharedLog
+from elastic_daemon.telemetry.events import MAX_EVENTS, EventLog
 from tests.support.messages import numbers_in
 from tests.unit.head.supervisor.supervised_plane import Plane, control_client
 
@@ -120,12 +121,22 @@ async def test_two_streams_get_all_events(plane: Plane) -> None:
 
 
 async def test_id_from_an_earlier_daemon_returns_all_events(plane: Plane, client: httpx.AsyncClient) -> None:
-    """Ids restart with the daemon. Otherwise a client with id 500 would miss the first 500 events."""
+    """A daemon with another state directory may have lower ids."""
     plane.events.record("first", {})
     plane.events.record("second", {})
     assert [e["id"] for e in (await client.get("/events", params={"since": 500})).json()] == [1, 2]
     stream = Stream(plane, {"last-event-id": "500"})
     assert [(await stream.event())["event"] for _ in range(2)] == ["first", "second"]
+    await stream.close()
+
+
+async def test_stream_resumes_in_a_gap_between_ids(plane: Plane) -> None:
+    EventLog(store := SharedLog()).record("saved", {})
+    plane.events = EventLog(store, first_id=1000)
+    for name in ("first", "second"):
+        plane.events.record(name, {})
+    stream = Stream(plane, {"last-event-id": "2"})
+    assert [(await stream.event())["id"] for _ in range(2)] == ["1000", "1001"]
     await stream.close()
 
 

@@ -26,6 +26,8 @@ from elastic_daemon.cli.summaries import format_duration, format_recovery
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import RankHealth
 from elastic_daemon.errors import DaemonUnreachable
+from elastic_daemon.node.runtime.shared_memory import SharedLog
+from elastic_daemon.telemetry.events import EventLog
 from tests.support.messages import numbers_in
 from tests.unit.cli.command_line import Plane, Server, run, serving
 from watchdog import cli as watchdog_cli
@@ -213,6 +215,20 @@ def test_follow_starts_over_after_a_restart(socket_dir: Path, monkeypatch: pytes
     second.events.record("other", {})
     with serving(second, socket_dir):
         assert next(events)["event"] == "other"
+
+
+def test_follow_repeats_nothing_after_a_crash(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events_command, "RECONNECT_DELAY_S", 0.01)
+    events, first, second = follow_events(DaemonEndpoint(socket_dir)), Plane(), Plane()
+    first.events = EventLog(store := SharedLog())
+    first.events.record("saved", {})
+    second.events = EventLog(store, first_id=1000)
+    first.events.record("unsaved", {})
+    second.events.record("unplanned_restart", {})
+    with serving(first, socket_dir):
+        assert [next(events)["event"] for _ in range(2)] == ["saved", "unsaved"]
+    with serving(second, socket_dir):
+        assert next(events)["event"] == "unplanned_restart"
 
 
 def test_follow_times_out(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:

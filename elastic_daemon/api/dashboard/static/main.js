@@ -94,9 +94,8 @@ async function refreshEvents() {
   const events = await tryGet(`events?last=${MAX_EVENTS}`);
   if (!events) return;
   const last = state.events.at(-1);
-  const sameId = events.find((event) => event.id === last?.id);
-  // A restarted daemon numbers its events from 1 again.
-  if (last && (sameId ? sameId.time !== last.time : (events.at(-1)?.id ?? 0) < last.id)) {
+  // The list comes from another log, as after a restart, or continues after a gap.
+  if (last && !events.some((event) => event.id === last.id)) {
     state.events = [];
     groupStale = true;
   }
@@ -155,8 +154,9 @@ async function refresh() {
   else if (!document.hidden) scheduleRefresh(isIdle ? IDLE_POLL_MS : POLL_MS);
 }
 
-function onStreamEvent(event) {
+function onStreamEvent(event, since) {
   state.lastResponseAt = Date.now();
+  if (event.id <= since && since <= lastEventId()) state.events = []; // another log, with lower ids
   if (!addEvent(event)) return;
   if (GROUP_EVENTS.has(event.event)) groupStale = true;
   scheduleRefresh(DEBOUNCE_MS);
@@ -173,7 +173,8 @@ async function followEvents() {
     if (!state.needsKey && state.health && !document.hidden) {
       try {
         await refreshEvents();
-        await streamEvents(lastEventId(), onStreamEvent, () => setStreaming(true), streamAbort.signal);
+        const since = lastEventId();
+        await streamEvents(since, (event) => onStreamEvent(event, since), () => setStreaming(true), streamAbort.signal);
       } catch {
         // poll until the stream reconnects
       }

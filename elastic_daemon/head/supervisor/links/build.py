@@ -69,10 +69,11 @@ def build_links(
     resources: SupervisorResources,
     predecessor: SupervisorSnapshot | None,
     open_public_port: Callable[[], None],
+    first_event_id: int,
 ) -> Links:
     """`open_public_port` is called whenever no front end accepts connections."""
     settings, runtime = get_settings(), resources.runtime
-    events, metrics = EventLog(resources.events), Metrics(resources.metrics)
+    events, metrics = EventLog(resources.events, first_event_id), Metrics(resources.metrics)
     loop = ControlLoop(is_takeover=predecessor is not None)
     tasks = BackgroundTasks(loop.abort)
 

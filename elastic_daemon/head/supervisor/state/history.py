@@ -6,6 +6,7 @@ Between supervisors they pass through the master's shared memory. The first supe
 import asyncio
 import contextlib
 import json
+import secrets
 import shutil
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -24,6 +25,7 @@ from elastic_daemon.head.master.process import SupervisorResources
 from elastic_daemon.node.runtime import history_files as names
 from elastic_daemon.node.runtime.state_files import STATE_VERSION, load_state, save_state
 from elastic_daemon.settings.schema import Settings
+from elastic_daemon.telemetry.events import MAX_EVENT_ID, draw_first_id
 from elastic_daemon.telemetry.exposition import MetricValues
 from watchdog.policy.state import write_atomically
 from watchdog.status import STATUS_FILE_NAME, status_path
@@ -34,6 +36,8 @@ SAVE_INTERVAL_S: Final = 0.5
 MAX_AGE_S: Final = 30 * 86400
 STORAGE_TIMEOUT_S: Final = 3.0
 """Neither a start nor a stop waits longer for the state directory."""
+EVENT_ID_GAP: Final = 1 << 30
+"""A daemon skips at least this many ids, because readers may have seen events that its predecessor never saved."""
 
 
 @dataclass(frozen=True)
@@ -49,37 +53,61 @@ class PreviousDaemon(NamedTuple):
     crashed: Run | None = None  # its state, if it ended without a request to stop
     last_exit: Mapping[str, Any] | None = None
     last_fault: Mapping[str, Any] | None = None  # before a crash, which it may explain
+    next_event_id: int = 1  # it has not used this one, or any above
 
 
 async def restore_history(settings: Settings, resources: SupervisorResources) -> PreviousDaemon:
-    """If the previous daemon crashed, copy its events and counters to shared memory."""
+    """Reserve event ids. If the previous daemon crashed, copy its events and counters to shared memory."""
+    previous, first_id = PreviousDaemon(), draw_first_id()
     try:
-        previous, events = await asyncio.wait_for(run_in_daemon_thread(lambda: _load(settings)), STORAGE_TIMEOUT_S)
+        async with asyncio.timeout(STORAGE_TIMEOUT_S):
+            previous, events, stored_id = await run_in_daemon_thread(lambda: _load(settings))
+            if (run := previous.crashed) is not None:
+                resources.metrics.write(json.dumps(run.metrics).encode())
+                if not resources.events.lines():  # or a supervisor that died while starting has copied them
+                    for event in events:
+                        resources.events.append(json.dumps(event).encode())
+            first_id = _choose_first_id(stored_id, events[-1]["id"] if events else 0)
+            await run_in_daemon_thread(lambda: _reserve_event_ids(settings, first_id))
     except OSError as error:  # including the timeout
-        log.warning("history_unreadable", error=error.strerror or "the state directory does not respond")
-        return PreviousDaemon()
-    if (run := previous.crashed) is not None:
-        resources.metrics.write(json.dumps(run.metrics).encode())
-        for event in events:
-            resources.events.append(json.dumps(event).encode())
-    return previous
+        log.warning("history_unavailable", error=error.strerror or "the state directory does not respond")
+    return previous._replace(next_event_id=first_id)
 
 
-def _load(settings: Settings) -> tuple[PreviousDaemon, list[dict[str, Any]]]:
+def _choose_first_id(stored_id: int | None, last_saved_id: int) -> int:
+    """The random part separates daemons that have read the same: on a full disk, or in a shared state directory."""
+    floor = max(stored_id or 0, last_saved_id) + EVENT_ID_GAP
+    return draw_first_id(floor) if stored_id is None else floor + secrets.randbelow(EVENT_ID_GAP)
+
+
+def _reserve_event_ids(settings: Settings, first_id: int) -> None:
+    save_state(_make_directory(settings) / names.EVENT_IDS_FILE, first_id=first_id)
+
+
+def _make_directory(settings: Settings) -> Path:
+    directory = names.history_dir(settings)
+    for level in (directory.parent, directory):
+        level.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return directory
+
+
+def _load(settings: Settings) -> tuple[PreviousDaemon, list[dict[str, Any]], int | None]:
+    """Return the previous daemon, its saved events, and the first id that it has reserved."""
     directory = names.history_dir(settings)
     _remove_abandoned(directory)
     last_exit = names.read_last_exit(directory)
     with contextlib.suppress(OSError):  # or it would pass for this daemon's, should that be killed
         (directory / names.EXIT_FILE).unlink()
+    first_id = load_state(directory / names.EVENT_IDS_FILE, "history", lambda body: _parse_id(body["first_id"]))
+    events = load_state(directory / names.EVENTS_FILE, "history", _parse_events) or []
     run = load_state(directory / names.RUN_FILE, "history", _parse_run)
     if run is not None and run.has_crashed:
         last_fault = load_state(directory / names.STATUS_FILE, "history", lambda body: body["health"].get("last_fault"))
-        events = load_state(directory / names.EVENTS_FILE, "history", _parse_events)
-        return PreviousDaemon(run, last_exit, last_fault), events or []
+        return PreviousDaemon(run, last_exit, last_fault), events, first_id
     if run is not None:
         shutil.rmtree(previous := names.previous_history_dir(directory), ignore_errors=True)
         directory.rename(previous)
-    return PreviousDaemon(None, last_exit), []
+    return PreviousDaemon(None, last_exit), events, first_id
 
 
 def _remove_abandoned(own: Path) -> None:
@@ -96,8 +124,16 @@ def _parse_run(body: Mapping[str, Any]) -> Run:
 
 def _parse_events(body: Mapping[str, Any]) -> list[dict[str, Any]]:
     events = [{**event, "event": str(event["event"]), "time": float(event["time"])} for event in body["events"]]
-    first = int(events[0]["id"]) if events else 0
-    return [event | {"id": first + index} for index, event in enumerate(events)]
+    last_id = 0
+    for event in events:  # the previous release may have saved an id twice
+        event["id"] = last_id = max(_parse_id(event["id"]), last_id + 1)
+    return events
+
+
+def _parse_id(value: object) -> int:
+    if type(value) is not int or not 0 < value < MAX_EVENT_ID - 3 * EVENT_ID_GAP:
+        raise ValueError(f"{value!r} is no event id")
+    return value
 
 
 class HistoryWriter:
@@ -125,14 +161,8 @@ class HistoryWriter:
                 await run_in_daemon_thread(lambda: self._write_exit(result))
 
     def _write_exit(self, result: p.Exit) -> None:
-        path, runtime = self._make_directory() / names.EXIT_FILE, str(self._runtime.absolute())
+        path, runtime = _make_directory(self._settings) / names.EXIT_FILE, str(self._runtime.absolute())
         save_state(path, time=iso_time(time.time()), code=result.code, reason=result.reason, runtime_dir=runtime)
-
-    def _make_directory(self) -> Path:
-        directory = names.history_dir(self._settings)
-        for level in (directory.parent, directory):
-            level.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return directory
 
     async def _save(self) -> None:
         plane = self._plane
@@ -166,7 +196,7 @@ class HistoryWriter:
                 self._saved_run, self._saved_event_id, self._error = run, event_id, None
 
     def _write(self, run: Run, files: Mapping[str, bytes]) -> None:
-        directory = self._make_directory()
+        directory = _make_directory(self._settings)
         for name, contents in files.items():
             write_atomically(directory / name, contents, durable=name == names.EVENTS_FILE)
         save_state(directory / names.RUN_FILE, durable=bool(files), **vars(run))

@@ -1,5 +1,6 @@
 """Events and counters in the state directory."""
 
+import errno
 import json
 from types import SimpleNamespace
 
@@ -8,11 +9,12 @@ import pytest
 from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.stored_history import find_history
 from elastic_daemon.controller.protocol import Exit
+from elastic_daemon.head.supervisor.state import history
 from elastic_daemon.head.supervisor.state.history import HistoryWriter, restore_history
 from elastic_daemon.node.runtime.history_files import history_dir, previous_history_dir
 from elastic_daemon.node.runtime.shared_memory import SharedLog, SharedRecord
 from elastic_daemon.settings.schema import Settings
-from elastic_daemon.telemetry.events import EventLog
+from elastic_daemon.telemetry.events import MAX_EVENT_ID, EventLog
 from elastic_daemon.telemetry.metrics import Metrics
 from tests.unit.api.fake_control_plane import FakeControlPlane
 
@@ -52,6 +54,56 @@ async def test_next_daemon_continues_after_a_crash(settings, tmp_path):
     run, metrics, events = await restore(settings)
     assert run.has_crashed
     assert (metrics.totals(), events.since(0)) == (plane.metrics.totals(), plane.events.since(0))
+
+
+async def start(settings, shared=None):
+    """Return the control plane of a daemon that has recorded its first event."""
+    shared = shared or SimpleNamespace(metrics=SharedRecord(), events=SharedLog())
+    previous, plane = await restore_history(settings, shared), FakeControlPlane()
+    plane.events = EventLog(shared.events, previous.next_event_id)
+    plane.events.record("starting", {})
+    return plane
+
+
+def names_after(plane, event_id):
+    return [event.name for event in plane.events.after(event_id)]
+
+
+async def test_ids_rise_across_crashes_and_stops_even_if_events_were_not_saved(settings, tmp_path):
+    seen = 0
+    for code in (1, None, None, 0, None, 0, 0, 1, 1):  # None: it is killed before it saves anything
+        plane = await start(settings)
+        assert names_after(plane, seen) == ["starting"] and seen < plane.events.newest_id <= MAX_EVENT_ID
+        if code is not None:
+            await HistoryWriter(plane, settings, tmp_path, lambda: True).close(Exit(code, "its reason"))
+        plane.events.record("unsaved", {})
+        seen = plane.events.newest_id
+
+
+@pytest.mark.parametrize("trouble", ["another state directory", "full disk"])
+async def test_a_reader_misses_nothing_of_a_daemon_that_cannot_know_its_id(settings, tmp_path, monkeypatch, trouble):
+    def fail(*_, **__):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    seen = [(await start(settings)).events.newest_id]
+    if trouble == "full disk":
+        monkeypatch.setattr(history, "save_state", fail)
+    for head in "abcde":
+        plane = await start(settings if trouble == "full disk" else Settings(state_dir=tmp_path / head))
+        plane.events.record("serving", {})
+        assert all(names_after(plane, event_id) == ["starting", "serving"] for event_id in seen)
+        seen += [event.id for event in plane.events.after(0)]
+    assert len(set(seen)) == len(seen)
+
+
+async def test_the_next_supervisor_repeats_no_id(settings):
+    write_files(settings, FORMAT_1)
+    await start(settings, shared := SimpleNamespace(metrics=SharedRecord(), events=SharedLog()))
+    events = (await start(settings, shared)).events  # the first has died before its first snapshot
+    events.record("huge", {"text": "x" * (2 << 20)})
+    (successor := EventLog(shared.events)).record("supervisor_replaced", {})
+    ids = [event.id for event in successor.after(0)]
+    assert ids == sorted(set(ids)) and len(ids) == 5 and ids[-1] > events.newest_id
 
 
 async def test_last_fault_outlasts_a_crash(settings):
