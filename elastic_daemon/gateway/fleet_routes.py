@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from starlette.responses import JSONResponse, Response
 
-from elastic_daemon.gateway.decisions.fleet import assess_fleet, describe_state
+from elastic_daemon.gateway.decisions.fleet import assess_fleet, describe_state, is_stalled
 from elastic_daemon.gateway.decisions.protocol import Daemon, Demand, Kind
 from elastic_daemon.gateway.events import GatewayEvents
 from elastic_daemon.gateway.exchange import Exchanges
@@ -53,8 +53,9 @@ async def report_health(exchanges: Exchanges, events: GatewayEvents, fetch: Fetc
     values = exchanges.metrics.read()
     status, reason = assess_fleet(daemons, held := int(values["requests_held",]))
     own_status = body.get("status", "ok") if len(daemons) == 1 else "ok"
-    if own_status != "ok" and (own_status, status) != ("degraded", "unavailable"):
-        status, reason = own_status, ""  # the only daemon knows better, unless it serves and the gateway cannot use it
+    claims_to_serve = own_status == "degraded" or (own_status == "recovering" and is_stalled(daemons[0]))
+    if own_status != "ok" and not (claims_to_serve and status == "unavailable"):
+        status, reason = own_status, ""  # the only daemon knows better, unless the gateway gets no work out of it
     if body.keys() != {"status"}:
         own_reason = body.get("reason") if len(daemons) == 1 else None
         body["reason"] = "; ".join(filter(None, (reason, exchanges.dispatcher.names.warning, own_reason)))

@@ -21,7 +21,11 @@ def describe_state(daemon: Daemon) -> str:
         return "starting" if daemon.is_starting else "refusing" if daemon.is_reachable else "unreachable"
     if not daemon.is_ready:
         return "starting" if daemon.is_starting else status.state.label
-    return "stalled" if status.stalled_s >= STALLED_S else status.health
+    return "stalled" if is_stalled(daemon) else status.health
+
+
+def is_stalled(daemon: Daemon) -> bool:
+    return daemon.status is not None and daemon.status.stalled_s >= STALLED_S
 
 
 def count_serving(daemons: Collection[Daemon]) -> Counter[str]:
@@ -37,9 +41,9 @@ def assess_fleet(daemons: Collection[Daemon], held: int) -> FleetHealth:
     """A daemon without a weight may be down on purpose, so it matters only while it stands in for others."""
     reasons = [f"{one.url} is {state}" for one in daemons if one.weight and (state := describe_state(one)) != "ok"]
     reasons += [f"{held} requests wait for a daemon"] if held else []
-    ready = [one for one in daemons if one.is_ready]
+    ready = [one for one in daemons if one.is_ready and not is_stalled(one)]
     available = {name for one in ready if one.status is not None for name in one.status.models}
-    missing = {name for name, count in count_serving(daemons).items() if not count}
+    missing = count_serving(daemons).keys() - count_serving(ready).keys()
     if unserved := sorted(missing - available):
         return FleetHealth("unavailable", "; ".join((f"no daemon can serve {list_briefly(unserved)}", *reasons)))
     if not ready:

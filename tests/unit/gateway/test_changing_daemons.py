@@ -1,11 +1,17 @@
 """What the gateway notices when daemons come and go, or change their names, versions or trust."""
 
+from collections import Counter
+from types import SimpleNamespace
+
 import pytest
+from starlette.responses import JSONResponse
 
 from elastic_daemon.gateway.decisions.dispatcher import Dispatcher, Timeouts
 from elastic_daemon.gateway.decisions.fleet import assess_fleet
 from elastic_daemon.gateway.decisions.model_names import REMEMBERED_S
 from elastic_daemon.gateway.decisions.protocol import Demand, Fail, Kind, Request
+from elastic_daemon.gateway.events import GatewayEvents
+from elastic_daemon.gateway.fleet_routes import Answer, report_health
 from elastic_daemon.wire.tunnel import ServerState, ServerStatus
 
 
@@ -82,6 +88,37 @@ def test_the_fleet_is_unavailable_if_any_model_is(dispatcher, lost, status):
     poll(dispatcher, "new")
     lose(dispatcher, lost)
     assert status_of(dispatcher) == status
+
+
+@pytest.mark.parametrize(
+    ("stalled", "status"), [(["new"], "degraded"), (["old"], "unavailable"), (["old", "new"], "unavailable")]
+)
+def test_a_stalled_daemon_serves_no_model(dispatcher, stalled, status):
+    poll(dispatcher, "old", {"sql": "v1"}, stalled_s=60 * ("old" in stalled))
+    poll(dispatcher, "new", stalled_s=60 * ("new" in stalled))
+    assert status_of(dispatcher) == status
+
+
+@pytest.mark.parametrize("urls", [["old"], ["old", "new"]])
+@pytest.mark.parametrize("own_status", ["ok", "degraded", "recovering"])
+@pytest.mark.parametrize(("stalled_s", "code"), [(1, 200), (60, 503)])
+async def test_health_fails_if_all_have_stalled_whatever_they_say(dispatcher, urls, own_status, stalled_s, code):
+    async def fetch(_):
+        return Answer(JSONResponse({"status": own_status}), None)
+
+    dispatcher.set_daemons(dict.fromkeys(urls, 1))
+    for url in urls:
+        poll(dispatcher, url, stalled_s=stalled_s, health=own_status)
+    exchanges = SimpleNamespace(dispatcher=dispatcher, metrics=SimpleNamespace(read=Counter))
+    assert (await report_health(exchanges, GatewayEvents(), fetch)).status_code == code
+
+
+def test_a_reader_of_the_previous_gateway_misses_no_event(dispatcher):
+    poll(dispatcher, "new")
+    for events in (logs := (GatewayEvents(), GatewayEvents())):
+        events.record_changes(dispatcher.daemons.values(), Counter())
+    for one, other in (logs, logs[::-1]):
+        assert [len(other.after(event["id"])) for event in one.after(0)] == [2, 2]
 
 
 @pytest.mark.parametrize("has_failed_to_start", [False, True])
