@@ -7,6 +7,7 @@ from typing import Any
 
 from watchdog.errors import DaemonError
 from watchdog.nvml.enumeration import parse_slot
+from watchdog.system.clock import shift_from
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,7 @@ class Bindings:
     epoch: int = 0
     ranks: tuple[Binding, ...] = ()
     min_ranks: int | None = None  # the circuit breaker leaves at least this many ranks
-    released: Mapping[str, float] = field(default_factory=dict)  # wall-clock time of each GPU's last release
+    released: Mapping[str, float] = field(default_factory=dict)  # the steady time of each GPU's last release
     instance: str | None = None  # changes when the daemon restarts
     doubted: frozenset[str | tuple[int, int]] = frozenset()
     """GPUs and (rank, incarnation) pairs whose last verdict, possibly from an earlier watchdog, was not `ok`."""
@@ -69,11 +70,12 @@ def _parse_rank_id(rank: Any, incarnation: Any) -> tuple[int, int]:
 def parse_bindings(body: Any) -> Bindings:
     """Parse the decoded response body. Raise DaemonError if it is malformed."""
     try:
+        epoch, shift = int(body["epoch"]), shift_from(body.get("clock"))
         return Bindings(
-            int(body["epoch"]),
+            epoch,
             tuple(map(_parse_binding, body["ranks"])),
             None if body.get("min_ranks") is None else int(body["min_ranks"]),
-            {str(gpu): float(time) for gpu, time in (body.get("released") or {}).items()},
+            {str(gpu): float(time) + shift for gpu, time in (body.get("released") or {}).items()},
             body.get("instance"),
             frozenset(item if isinstance(item, str) else _parse_rank_id(*item) for item in body.get("doubted") or ()),
             frozenset(map(str, body.get("resettable") or ())),

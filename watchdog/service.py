@@ -34,6 +34,7 @@ from watchdog.policy.tracker import GpuInfo, HealthRecord, HealthTracker, Mode, 
 from watchdog.policy.verdict import VerdictPolicy, evidence_to_json
 from watchdog.repair_client import request_reset
 from watchdog.status import STATUS_WRITE_INTERVAL_S, status_path, summarize_status, touch_status, write_status
+from watchdog.system.clock import measure_step_s, steady_time
 from watchdog.system.linux import trim_heap
 from watchdog.system.logs import log
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
@@ -117,7 +118,7 @@ class WatchdogService:
         self._nvml = NvmlMonitor(environment, self, settings.nvml_policy, set(self._state.gpus))
         self._init_check = NvmlInitCheck(environment, time.monotonic())
         self._client = DaemonClient(settings.runtime_dir)
-        self._started_at = time.time()
+        self._started_at = steady_time()
         self._delivery = DeliveryQueue(self._client, self)
         self._notifier = SystemdNotifier(NotifyConfig.pop_from_env())
         self._rate_limiter = EventRateLimiter()
@@ -174,7 +175,7 @@ class WatchdogService:
         }
         self._tracker.update_gpu_list(present, absent, now)
         for uuid in gpus:
-            self._state.mark_seen(uuid, time.time())
+            self._state.mark_seen(uuid, steady_time())
         self._evaluate()
 
     def on_readings(self, readings: Mapping[str, Mapping[str, Any]], now: float) -> None:
@@ -288,7 +289,7 @@ class WatchdogService:
             standstill, bindings = self._heartbeats.standstill, self._tracker.bindings
             if fenced is not None and fenced.epoch < self._heartbeats.newest_epoch <= bindings.epoch:
                 if (hung := find_unresponsive_rank(fenced, bindings)) is not None:
-                    self._tracker.count_fence_timeout(hung, time.time())
+                    self._tracker.count_fence_timeout(hung, steady_time())
                 fenced = None
             timeout_s = timer.update(standstill, {binding.incarnation for binding in bindings.ranks}, time.monotonic())
             if standstill is not None and timeout_s is not None:
@@ -315,12 +316,12 @@ class WatchdogService:
         self._repairs.tick(time.monotonic())
         due = self._repairs.find_due() if self._daemon_error is None else []  # its consent may be out of date
         for gpu in due if due and path.exists() else ():
-            self._repairs.on_requested(gpu, time.time())
+            self._repairs.on_requested(gpu, steady_time())
         return due
 
     async def _repair(self, path: Path, gpu: str) -> bool:
         """Return False if nothing listens."""
-        self._repairs.on_requested(gpu, time.time())
+        self._repairs.on_requested(gpu, steady_time())
         self._nvml.set_in_repair(gpu)
         await self._save()  # a watchdog that starts during the reset must keep the GPU out
         log.info("repair_requested", gpu=gpu, action="reset")
@@ -379,7 +380,7 @@ class WatchdogService:
 
     def _evaluate(self) -> None:
         """Queue all new verdicts, and the GPU list if it has changed."""
-        for update in self._tracker.evaluate(time.monotonic(), time.time()):
+        for update in self._tracker.evaluate(time.monotonic(), steady_time()):
             (log.warning if update.verdict.is_actionable else log.info)("verdict", **update.to_log_fields())
             self._delivery.enqueue_verdict(update)
         fitness = self.current_fitness()
@@ -409,7 +410,7 @@ class WatchdogService:
         policy = self._settings.policy
         return {
             "pid": os.getpid(),
-            "started": round(self._started_at, 3),
+            "started": round(self._started_at + measure_step_s(), 3),
             "written": round(wall_time, 3),
             "mode": self._settings.mode.value,
             "has_gpus": self._settings.has_gpus,
@@ -448,7 +449,7 @@ class WatchdogService:
 
     def _gpu_status(self, uuid: str, now: float, wall_time: float) -> dict[str, Any]:
         gpu = self._tracker.gpus[uuid]
-        history = self._state.get_record(uuid).history
+        history, step_s = self._state.get_record(uuid).history, measure_step_s()
         return {
             "uuid": uuid,
             "index": gpu.index,
@@ -462,13 +463,13 @@ class WatchdogService:
             "ranks": [binding.rank for binding in self._tracker.bindings.ranks_on_gpu(uuid)],
             **_verdict_status(gpu, now, wall_time),
             "signal": gpu.assessment.signal,
-            "since": round(gpu.since, 3),
+            "since": round(gpu.since + step_s, 3),
             "celsius": gpu.observer.reading.get("celsius"),
             "reading": dict(gpu.observer.reading),
             "unsupported": list(gpu.unsupported),
             "used_by": sorted(self._occupancy.foreign_pids(now).get(uuid, ())),
             "failures": len(history.failures),
-            "quarantined": history.quarantined,
+            "quarantined": history.quarantined and history.quarantined + step_s,
             "remedy": describe_remedy(self._tracker, uuid) if gpu.assessment.verdict.removes_gpu else None,
         }
 

@@ -7,12 +7,13 @@ older than `STATUS_STALE_S` means that the watchdog is dead or hung. A graceful 
 import contextlib
 import json
 import math
-import time
+import os
 from pathlib import Path
 from typing import Any
 
 from watchdog.errors import NotRunning
 from watchdog.policy.state import write_atomically
+from watchdog.system.clock import describe_clock, measure_step_s, shift_from, steady_time
 from watchdog.system.terminal import escape_controls
 
 STATUS_FILE_NAME = "watchdog.json"
@@ -27,20 +28,31 @@ def status_path(runtime_dir: Path) -> Path:
 
 
 def write_status(runtime_dir: Path, status: dict[str, Any]) -> None:
-    contents = json.dumps({"version": STATUS_VERSION, **status}, separators=(",", ":")).encode()
+    body = {"version": STATUS_VERSION, **status, "clock": describe_clock(measure_step_s())}
+    contents = json.dumps(body, separators=(",", ":")).encode()
     write_atomically(status_path(runtime_dir), contents, durable=False)
 
 
 def touch_status(runtime_dir: Path) -> None:
     """Update the heartbeat without writing the status. This works on a full disk, even if it creates the file."""
     with contextlib.suppress(OSError):
-        status_path(runtime_dir).touch(0o600)
+        (path := status_path(runtime_dir)).touch(0o600)
+        os.utime(path, (steady_time() - _read_shift(path),) * 2)
+
+
+def _read_shift(path: Path) -> float:
+    """Return what converts the file's modification time to `steady_time`. Raise OSError."""
+    try:
+        return shift_from(json.loads(path.read_bytes())["clock"])
+    except (ValueError, KeyError, TypeError):
+        return shift_from(None)
 
 
 def status_age_s(runtime_dir: Path) -> float:
     """Return the time since the last heartbeat, or infinity if there is no status file."""
     try:
-        return time.time() - status_path(runtime_dir).stat().st_mtime
+        path = status_path(runtime_dir)
+        return steady_time() - (path.stat().st_mtime + _read_shift(path))
     except OSError:
         return math.inf
 
@@ -82,7 +94,8 @@ def render_status(status: dict[str, Any]) -> str:
     age = status["age_s"]
     stale = f"  STALE: not written for {age:.0f} s, the watchdog is dead or hung" if age > STATUS_STALE_S else ""
     lines = [f"watchdog pid {status['pid']}, mode {status['mode']}, {_format_group(status)}{stale}"]
-    if (content_age_s := time.time() - status.get("written", math.inf)) > age + STATUS_STALE_S:
+    written_at = status.get("written", math.inf) + shift_from(status.get("clock"))
+    if (content_age_s := steady_time() - written_at) > age + STATUS_STALE_S:
         lines.append(f"OLD: this status is from {content_age_s:.0f} s ago: {WRITE_FAILED_HINT}")
     if save_error := status.get("state_not_saved"):
         lines.append(f"NOT SAVED: a restart would lose new failures and quarantines: {save_error}")

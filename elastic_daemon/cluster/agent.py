@@ -9,7 +9,7 @@ import contextlib
 import shutil
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -289,7 +289,8 @@ class Agent:
     def _make_hello(self) -> m.AgentHello:
         ranks = tuple(m.RunningRank(*identity, pids) for identity, pids in self._node.ranks.pids.items())
         store = self._proxy.store_port, self._proxy.store_host
-        state = "" if self._state is None or self._config.once else encode(self._state).decode()
+        kept = None if self._config.once else self._state
+        state = "" if kept is None else encode(replace(kept, now=time.monotonic())).decode()
         name, version, gpus = self._config.name, self._config.version, self._node.gpus or ()
         pids = {pid for rank in ranks for pid in rank.pids}
         is_cut_off = not pids.isdisjoint(self._proxy.cut_off)
@@ -322,7 +323,7 @@ class Agent:
                 self._unready_reason, self._moves_pending = unready_reason, moves_pending
                 self._client_policy = client_policy or self._client_policy
             case ReplicatedState():
-                self._state = message
+                self._state = message.received(time.monotonic())
             case m.LeaveRejected(reason):
                 log.warning("leave_rejected", reason=reason)
                 self._leave_deadline = 0.0

@@ -60,8 +60,8 @@ UNHANDLED_DEADLINES = (
 class Controller:
     """Routes events to the components. Each has its own state, and depends only on those constructed before it."""
 
-    def __init__(self, policy: Policy, now: float, gpus: GpuPool | None = None, wall_clock_offset: float = 0.0) -> None:
-        self.core = core = ControllerState(policy, now, self._publish, wall_clock_offset)
+    def __init__(self, policy: Policy, now: float, gpus: GpuPool | None = None) -> None:
+        self.core = core = ControllerState(policy, now, self._publish)
         self.shutdown = shutdown = Shutdown(core)
         self.frontend = frontend = FrontendLifecycle(core, shutdown)
         self.experts = experts = ExpertTracker(policy)

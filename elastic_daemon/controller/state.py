@@ -56,7 +56,7 @@ NEXT_PHASES: Final[Mapping[Phase, frozenset[Phase]]] = {
 class ControllerState:
     """The state shared by all components, which call it `core`, and the actions that they have emitted."""
 
-    def __init__(self, policy: Policy, now: float, publish: Callable[[], None], wall_clock_offset: float) -> None:
+    def __init__(self, policy: Policy, now: float, publish: Callable[[], None]) -> None:
         self.policy = policy
         self.now = now
         self.phase = Phase.STARTING  # changed only by `enter_phase`
@@ -66,19 +66,14 @@ class ControllerState:
         self.status_reason = ""  # why the daemon is unavailable or stopping
         self.admission_closed = False  # new requests are rejected; a recovery during the shutdown does not reopen it
         self.cache_generation = 0  # increases with each corruption, which invalidates all cached KV blocks
-        self.distrusted_since = 0.0  # the Unix time from which the latest corruption may have changed tokens
+        self.distrusted_since = 0.0  # the time from which the latest corruption may have changed tokens
         self.steps = StepRecord()
         self.costs = CostAccount()
         self.weights = ServedWeights()
-        self._wall_clock_offset = wall_clock_offset
         self._actions: list[Action] = []
 
     def advance_clock(self, now: float) -> None:
         self.now = max(self.now, now)
-
-    @property
-    def unix_time(self) -> float:
-        return self.now + self._wall_clock_offset
 
     def enter_phase(self, phase: Phase) -> None:
         assert phase in NEXT_PHASES[self.phase], f"{self.phase} -> {phase}"

@@ -276,7 +276,7 @@ class ApiServer:
             state=state,
             weights=membership.weights,
             corruption=(membership.cache_generation, membership.distrusted_since),
-            sent_at=time.time(),
+            sent_at=time.monotonic(),
             health=membership.status,
             is_starting=membership.is_starting,
             has_room=not self._client.load.is_saturated and self._gates.rejection_reason() is None,
@@ -460,4 +460,4 @@ def _configure_uvicorn_logging() -> None:
 
 
 def _access_rules(settings: FrontendSettings) -> AuthRules:
-    return AuthRules(settings.keys, settings.loopback, settings.admin_key)
+    return AuthRules(settings.keys, settings.loopback, settings.admin_key, settings.gateway_key is not None)

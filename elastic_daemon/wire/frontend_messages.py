@@ -107,7 +107,7 @@ class Membership:
     requests to the others, and may keep them for `drain_grace_s` while the others are full. The set can change within
     an epoch. `pool_nodes` maps each incarnation to its node, and is empty without the KV pool. When `cache_generation`
     changes, the ranks have dropped all cached blocks because of corruption, which may have changed tokens since the
-    Unix time `distrusted_since`. `weights` identifies the served weights, and is empty until a group has formed.
+    monotonic time `distrusted_since`. `weights` identifies the served weights, and is empty until a group has formed.
     """
 
     epoch: int
@@ -185,7 +185,7 @@ class Drain:
 
 @dataclass(frozen=True)
 class ListResponses:
-    """Asks which responses are running, or have ended after the Unix time `since` (if null, at any time).
+    """Asks which responses are running, or have ended after the monotonic time `since` (if null, at any time).
 
     `ResponsesListed` has the same `serial`.
     """

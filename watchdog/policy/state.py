@@ -2,7 +2,7 @@
 
 It is one JSON file that is replaced atomically. Monitoring matters more than history, so a corrupt file is moved aside,
 and state stays in memory while the disk fails. Several nodes may share the file in a home directory, so each watchdog
-overwrites only the records that it has changed. Times are wall-clock seconds.
+overwrites only the records that it has changed. Times are those of `steady_time`, and Unix times in the file.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import secrets
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
@@ -28,6 +27,7 @@ from watchdog.policy.verdict import (
     VerdictPolicy,
     should_quarantine,
 )
+from watchdog.system.clock import BOOT_ID_PATH, describe_clock, measure_step_s, read_boot_id, shift_from, steady_time
 from watchdog.system.logs import log
 from watchdog.system.runtime_dir import can_create_dir
 from watchdog.system.temp_files import remove_stale_temp_files, temp_path
@@ -37,7 +37,6 @@ STATE_FILE_NAME = "watchdog-state.json"
 MAX_HISTORY_ENTRIES = 100
 RECORD_TTL_S = 30 * 24 * 3600.0
 _OPTIONAL_FIELDS = "events", "repair"
-BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 
 
 def default_state_dir(runtime_dir: Path) -> Path:
@@ -82,6 +81,19 @@ class GpuRecord:
         last_activity = max(self.seen, 0.0, *history.failures, *history.restarts, *chain(*history.events.values()))
         return last_activity <= now - RECORD_TTL_S and not self.history.quarantined
 
+    def shift(self, seconds: float) -> GpuRecord:
+        """Return the record with all its times on a clock that is this far ahead."""
+        old, wired = self.history, self.wired
+        history = GpuHistory(
+            tuple(at + seconds for at in old.failures),
+            tuple(at + seconds for at in old.restarts),
+            None if old.quarantined is None else old.quarantined + seconds,
+            {signal: tuple(at + seconds for at in times) for signal, times in old.events.items()},
+            None if old.repair is None else replace(old.repair, at=old.repair.at + seconds),
+        )
+        wired = None if wired is None else replace(wired, since=wired.since + seconds)
+        return replace(self, history=history, seen=self.seen + seconds, wired=wired)
+
 
 _EMPTY_RECORD = GpuRecord()
 
@@ -98,7 +110,7 @@ class StateStore:
         self._path = directory / STATE_FILE_NAME
         self._records = dict(records)
         self._modified: set[str] = set()
-        self._boot_id = _read_boot_id()
+        self._boot_id = read_boot_id(BOOT_ID_PATH)
         self.dirty = False
         self.needs_reload = False  # the file was unreadable, and must be merged before a snapshot is taken
 
@@ -239,9 +251,10 @@ class StateStore:
         records, modified = snapshot or self.snapshot()
         try:
             records |= {gpu: record for gpu, record in self.read_file().items() if gpu not in modified}
-            now = time.time()
-            gpus = {gpu: _record_to_json(record) for gpu, record in records.items() if not record.is_expired(now)}
-            write_atomically(self._path, json.dumps({"version": STATE_VERSION, "gpus": gpus}, indent=1).encode())
+            now, step_s = steady_time(), measure_step_s()
+            gpus = {gpu: _record_to_json(one.shift(step_s)) for gpu, one in records.items() if not one.is_expired(now)}
+            body = {"version": STATE_VERSION, "gpus": gpus, "clock": describe_clock(step_s)}
+            write_atomically(self._path, json.dumps(body, indent=1).encode())
         except StateError:
             self.dirty = True
             raise
@@ -293,13 +306,6 @@ def move_corrupt_file(path: Path, error: Exception) -> dict[str, str | None]:
     return {"file": str(path), "moved_to": moved_to, "error": f"{type(error).__name__}: {error}"}
 
 
-def _read_boot_id() -> str:
-    try:
-        return BOOT_ID_PATH.read_text(encoding="ascii").strip()
-    except OSError:
-        return secrets.token_hex(16)  # then every start counts as a new boot
-
-
 def _record_to_json(record: GpuRecord) -> dict[str, Any]:
     wired = {} if record.wired is None else {"wired": asdict(record.wired)}
     history = {name: value for name, value in asdict(record.history).items() if value or name not in _OPTIONAL_FIELDS}
@@ -341,7 +347,7 @@ def _read_records(path: Path) -> dict[str, GpuRecord]:
 def _parse_records(body: Any) -> dict[str, GpuRecord]:
     if body["version"] != STATE_VERSION:
         raise ValueError(f"version {body['version']!r} instead of {STATE_VERSION}")
-    records = {}
+    records, shift = {}, shift_from(body.get("clock"))
     for gpu, fields in body["gpus"].items():
         quarantined = fields["quarantined"]
         history = GpuHistory(
@@ -352,5 +358,5 @@ def _parse_records(body: Any) -> dict[str, GpuRecord]:
             _parse_repair(**repair) if (repair := fields.get("repair")) else None,
         )
         wired = _parse_saved_topology(fields.get("wired"))
-        records[gpu] = GpuRecord(history, Verdict(fields["verdict"]), float(fields["seen"]), wired)
+        records[gpu] = GpuRecord(history, Verdict(fields["verdict"]), float(fields["seen"]), wired).shift(shift)
     return records

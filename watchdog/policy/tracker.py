@@ -44,6 +44,7 @@ from watchdog.policy.verdict import (
     is_reported_by_peer,
     is_stalled_by_xid,
 )
+from watchdog.system.clock import measure_step_s
 
 Target = str | tuple[int, int]  # a GPU's UUID, or (rank, incarnation)
 
@@ -90,7 +91,7 @@ class VerdictUpdate:
             "reason": self.reason,
             "act": self.act,
             "held": self.held,
-            "at": round(self.wall_time, 3),
+            "at": round(self.wall_time + measure_step_s(), 3),
             "evidence": list(self.evidence),
         }
 
@@ -108,7 +109,7 @@ class HealthRecord:
     log: EvidenceLog = field(default_factory=EvidenceLog)
     last_update: VerdictUpdate | None = None
     assessment: Assessment = HEALTHY
-    since: float = 0.0  # wall-clock time at which the verdict last changed
+    since: float = 0.0  # the steady time at which the verdict last changed
     resend: bool = False
 
     @property
@@ -276,7 +277,7 @@ class HealthTracker:
         for uuid, released_at in bindings.released.items():
             gpu = self.gpus.get(uuid)
             expected = gpu.observer.expected_topology if gpu else self.state.get_topology(uuid)
-            # A release that has just arrived ends a quarantine even if the clock was set back in between.
+            # A release that has just arrived ends a quarantine even if that is from a boot whose clock was ahead.
             is_new = same_daemon and previous.released.get(uuid) != released_at
             ends_quarantine = is_new and self.state.get_record(uuid).history.quarantined
             cleared = self.state.release(uuid, math.inf if ends_quarantine else released_at)
@@ -499,7 +500,7 @@ class HealthTracker:
             assessment.verdict,
             assessment.signal,
             assessment.reason,
-            tuple(evidence_to_json(item, now, wall_time) for item in assessment.evidence),
+            tuple(evidence_to_json(item, now, wall_time + measure_step_s()) for item in assessment.evidence),
             act,
             held,
             wall_time,

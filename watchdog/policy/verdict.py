@@ -109,7 +109,7 @@ class Repair:
 
 @dataclass(frozen=True)
 class GpuHistory:
-    """A GPU's persistent history, in wall-clock seconds."""
+    """A GPU's persistent history, on the clock of `steady_time`."""
 
     failures: tuple[float, ...] = ()  # when it was taken out of service
     restarts: tuple[float, ...] = ()  # when a rank on it hung

@@ -58,9 +58,9 @@ class IntegrityChecks:
         self._request: int | None = None  # the front end's last one, until it is answered
         self._not_before = float("-inf")
         self._expected: AuditResult = ()  # the last result that the ranks agreed on, or else the first one
-        self._first_audits: dict[p.Identity, tuple[Audits, float]] = {}  # with their Unix time
+        self._first_audits: dict[p.Identity, tuple[Audits, float]] = {}  # with their time
         self._witnesses: set[frozenset[str | int]] = set()  # the devices that have ever had that result
-        self._agreed_at: dict[p.Identity, float] = {}  # the Unix time of each rank's last expected result
+        self._agreed_at: dict[p.Identity, float] = {}  # the time of each rank's last expected result
         self._deviating: dict[p.Identity, Audits] = {}  # kept for the vote, because the fault may be intermittent
         self._doubted: set[p.Identity] = set()  # after an inconclusive vote
         self._voted_in: int | None = None  # the epoch of the last vote on all of `_deviating`
@@ -72,14 +72,14 @@ class IntegrityChecks:
             self._errors[record.identity] = event.integrity_error
         # The audit uses the rank's weights, so it says nothing about the GPU until these are known to be right.
         if not self._core.weights.digest:
-            self._first_audits[record.identity] = event.audits, self._core.unix_time
+            self._first_audits[record.identity] = event.audits, self._core.now
         elif not self._core.weights.is_served(event.weights):
             return
         elif not self._compare(record, event.audits):
             if record.state is RankState.STARTING and self._is_refuted(record):
                 self._corruption.repair([self._make_finding(record, event.audits)])
         elif event.audits and record.state is RankState.STARTING:
-            self._agreed_at[record.identity] = self._core.unix_time
+            self._agreed_at[record.identity] = self._core.now
 
     def _compare_first_audits(self) -> None:
         """Call this once the first group has chosen its weights."""
@@ -108,12 +108,13 @@ class IntegrityChecks:
             self._last_checks = {key: status for key, status in self._last_checks.items() if core.is_current(key)}
             self._agreed_at = {key: at for key, at in self._agreed_at.items() if core.is_current(key)}
         self._last_checks[record.identity] = event.period_s, core.now
+        sent_at = self._corruption.clocks.convert_send_time(record.identity, event.sent_at)
         if record.state not in MEMBER_STATES:
             return
         if not self._compare(record, event.audits) and record.identity not in self._deviating:
             self._deviating[record.identity], self._voted_in = event.audits, None
         if record.identity not in self._deviating:
-            audited_at = core.unix_time - max(event.period_s * (not event.serial), event.seconds)  # at the earliest
+            audited_at = sent_at - max(event.period_s * (not event.serial), event.seconds)  # at the earliest
             self._agreed_at[record.identity] = max(audited_at, self._agreed_at.get(record.identity, audited_at))
             core.steps.on_clean_check(record.identity, event.step, core.now)
         if check is not None and event.serial == check.serial and event.epoch == check.epoch == core.epoch:

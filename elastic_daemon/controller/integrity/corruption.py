@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from typing import Final
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import REASON_CORRUPT_DATA, REASON_WRONG_ARITHMETIC
@@ -16,12 +17,15 @@ from elastic_daemon.controller.capacity.rank_starts import CapacityManager
 from elastic_daemon.controller.capacity.verdicts import SuspectTracker
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts.holdings import ExpertTracker
-from elastic_daemon.controller.health_report import iso_time
+from elastic_daemon.controller.integrity.rank_clocks import RankClocks
 from elastic_daemon.controller.membership import ALIVE_STATES, MEMBER_STATES, RankRecord, RankState
 from elastic_daemon.controller.recovery.sequence import RecoveryCoordinator
 from elastic_daemon.controller.scaling.planned_changes import PlannedChanges
 from elastic_daemon.controller.shutdown import Shutdown
 from elastic_daemon.controller.state import COMPUTING_PHASES, ControllerState, Phase
+
+BEFORE_ALL_TOKENS: Final = -1e9
+"""Zero would not do: it is when this node booted, and a gateway can have tokens from an earlier head."""
 
 
 class Repair(StrEnum):
@@ -32,7 +36,7 @@ class Repair(StrEnum):
 
 @dataclass(frozen=True)
 class Finding:
-    """Proof that a rank's shard is corrupted. `last_good_at` is a Unix time, or None if it never passed a check."""
+    """Proof that a rank's shard is corrupted. `last_good_at` is None if it never passed a check."""
 
     record: RankRecord
     shard: int
@@ -62,6 +66,7 @@ class CorruptionHandler:
 
     def __post_init__(self) -> None:
         self.serials: dict[p.Identity, int] = {}  # of the last `RankCorrupted` that was counted
+        self.clocks = RankClocks(self._core)
 
     # Findings
 
@@ -74,8 +79,7 @@ class CorruptionHandler:
         if can_reload:
             self._experts.mark_damaged(record.rank, event.slots)
         cause = p.CorruptionCause.CHECKSUM
-        # The rank's clock may be ahead of ours.
-        last_good_at = event.last_good_at - max((event.sent_at or 0.0) - core.unix_time, 0.0)
+        last_good_at = self.clocks.convert_send_time(record.identity, event.sent_at) - event.unverified_s
         finding = Finding(record, event.shard, cause, last_good_at, event.tensors, can_reload)
         if is_new:
             self.serials = {identity: serial for identity, serial in self.serials.items() if core.is_current(identity)}
@@ -100,7 +104,8 @@ class CorruptionHandler:
         for finding in findings:
             if finding.record.state in MEMBER_STATES:  # other ranks have not contributed to any step
                 core.cache_generation += 1
-                core.distrusted_since = distrusted_since = min(distrusted_since, finding.last_good_at or 0.0)
+                since = BEFORE_ALL_TOKENS if finding.last_good_at is None else finding.last_good_at
+                core.distrusted_since = distrusted_since = min(distrusted_since, since)
                 core.steps.on_caches_dropped(core.epoch)
             action, others = self._record(finding)
             if action is Repair.RELOAD:
@@ -120,7 +125,7 @@ class CorruptionHandler:
         core, capacity, record = self._core, self._capacity, finding.record
         reported = next(iter(capacity.gpus.reported_gpus(record.rank)[finding.shard :]), None)
         gpu = reported if capacity.gpus.is_known else None  # otherwise the rank cannot be moved off it
-        incident = p.Incident(*record.identity, reported, finding.cause, core.unix_time, finding.tensors)
+        incident = p.Incident(*record.identity, reported, finding.cause, core.now, finding.tensors)
         earlier = capacity.incidents.earlier_causes(incident)
         is_software = self._do_all_fail_alike(incident)
         is_excluded = bool(earlier) and not is_software
@@ -145,7 +150,7 @@ class CorruptionHandler:
             host=capacity.gpus.rank_node(record.rank) or "localhost",
             shard=finding.shard,
             tensors=finding.tensors,
-            last_good_at=None if finding.last_good_at is None else iso_time(finding.last_good_at),
+            last_good_at=finding.last_good_at,  # `AffectedResponses` converts it to the time of day
             cause=finding.cause.value,
             action=action.value,
             repeat=bool(earlier),

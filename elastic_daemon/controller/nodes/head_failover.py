@@ -58,7 +58,8 @@ class ReplicatedState:
     `config` is a digest of the model and the rank settings. `lineage` is the id of the head that started the group, and
     `generation` counts the adoptions since then. `revision` orders the states of one generation. `commit` is that
     of a Hugging Face model, which `config` does not cover. `heads` is from `list_heads`. `is_stopping` is whether the
-    head was asked to stop. `adapters` is null while they are those of `--lora-modules`.
+    head was asked to stop. `adapters` is null while they are those of `--lora-modules`. `now` is when the state was
+    sent, on the sender's monotonic clock, to which the times in the snapshot belong.
     """
 
     config: str
@@ -71,6 +72,14 @@ class ReplicatedState:
     heads: tuple[str, ...] = ()
     is_stopping: bool = False
     adapters: AdapterCatalog | None = None
+    now: float = 0.0
+
+    def received(self, now: float) -> "ReplicatedState":
+        """Return the state on the clock of a node that receives it at `now`. All ages stay the same."""
+        saved, shift = self.controller, now - self.now
+        incidents = tuple(replace(incident, at=incident.at + shift) for incident in saved.incidents)
+        since = saved.distrusted_since + shift if saved.cache_generation else saved.distrusted_since
+        return replace(self, controller=replace(saved, incidents=incidents, distrusted_since=since), now=now)
 
 
 @dataclass(frozen=True)
@@ -92,7 +101,7 @@ class Adoption:
 
 
 def make_portable(snapshot: p.ControllerSnapshot) -> p.ControllerSnapshot:
-    """Remove what holds only on the head that saved the snapshot: its GPUs, its clock and its shutdown.
+    """Remove what holds only on the head that saved the snapshot: its GPUs, its deadlines and its shutdown.
 
     The expert load goes too. It is large, and is measured again.
     """

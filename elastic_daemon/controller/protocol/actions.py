@@ -187,7 +187,7 @@ class MembershipSnapshot:
     patience_s: float = 0.0  # how long requests may stay on draining ranks while the others have no capacity
     pool_nodes: Mapping[int, str] = field(default_factory=dict)  # each incarnation's node; empty without the KV pool
     cache_generation: int = 0  # increases when corruption is found, which invalidates all cached KV blocks
-    distrusted_since: float = 0.0  # the Unix time from which that corruption may have changed tokens
+    distrusted_since: float = 0.0  # the monotonic time from which that corruption may have changed tokens
     weights: str = ""  # the digest of the served weights, once the first group has formed
     is_starting: bool = False  # there is no group, but enough ranks are ready or in their first attempt to start
 

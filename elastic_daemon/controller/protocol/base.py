@@ -62,7 +62,7 @@ class Incident:
     incarnation: int
     gpu: str | None  # of the corrupted shard; None if unknown
     cause: CorruptionCause
-    at: float  # Unix time, which is valid on another head node too
+    at: float  # on the controller's clock
     tensors: tuple[str, ...] = ()
     repaired: bool = False  # the group has served since
     excluded: bool = False  # the rank is excluded in place of its unknown GPU, or will be once it can be spared

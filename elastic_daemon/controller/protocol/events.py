@@ -289,7 +289,7 @@ class RankChecked:
     `serial` is that of the `CheckIntegrity` that preceded its start, or 0 for a rolling check. `period_s` is the
     current period of the rolling checks, and `seconds` the time spent on this one. `audits` has each shard's result of
     the arithmetic audit, with finite values only, and is empty if the model has no audit. The check
-    began after all steps with a number below `step`.
+    began after all steps with a number below `step`. `sent_at` is on the rank's monotonic clock, if known.
     """
 
     rank: int
@@ -300,6 +300,7 @@ class RankChecked:
     seconds: float
     audits: tuple[tuple[float, ...], ...]
     step: int = 0
+    sent_at: float | None = None
 
 
 @dataclass(frozen=True)
@@ -308,8 +309,8 @@ class RankCorrupted:
 
     It applies in any epoch. `serial` counts the incarnation's findings, so a repeated message is not a second fault.
     `shard` is the first damaged TP shard, and `tensors` names up to 8 damaged tensors. `slots` lists all damaged expert
-    slots as (layer, slot), and `dense` is true if anything else is damaged. `last_good_at` is the Unix time at which
-    all of these were last seen intact, and `sent_at` the present time on the same clock, if known.
+    slots as (layer, slot), and `dense` is true if anything else is damaged. `unverified_s` is how long ago
+    all of these were last seen intact. `sent_at` is as in `RankChecked`.
     """
 
     rank: int
@@ -320,7 +321,7 @@ class RankCorrupted:
     tensors: tuple[str, ...]
     slots: tuple[tuple[int, int], ...]
     dense: bool
-    last_good_at: float
+    unverified_s: float
     sent_at: float | None = None
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -62,6 +63,7 @@ from elastic_daemon.vllm_compat.requests.resume_request import (
     strip_prefill_results,
     wants_prompt_logprobs,
     with_admission_epoch,
+    with_lease_age,
     without_cached_blocks,
     without_remote_blocks,
 )
@@ -112,9 +114,9 @@ class ElasticClient(ZmqEngineClient):
         self._drain: DrainState | None = None
         self._num_moves = 0
         self.ledger: Ledger[EngineCoreRequest] = Ledger(MIN_TOKENS, on_removed=self._remember_request)
-        self._recent_responses = RecentResponses(time.time())
+        self._recent_responses = RecentResponses(time.monotonic())
         self.non_finite = NonFiniteRetries(self.ledger, last_serial=time.monotonic_ns() // 1000)
-        self._load_sampler = LoadSampler(self.ledger, lambda request: max(time.time() - request.arrival_time, 0.0))
+        self._load_sampler = LoadSampler(self.ledger, lambda request: time.monotonic() - request.arrival_time)
         self.ignore_rank_header = False
         transfer = config.kv_transfer_config
         self._remote_prefill: RemotePrefillGuard | None = None
@@ -190,7 +192,7 @@ class ElasticClient(ZmqEngineClient):
 
     def _remember_request(self, entry: LedgerEntry[EngineCoreRequest]) -> None:
         if entry.output_token_ids or distrust.is_unconfirmed(entry):
-            self._recent_responses.add(_get_external_id(entry), time.time())
+            self._recent_responses.add(_get_external_id(entry), time.monotonic())
         if crashes := MAX_CRASHES if entry.suspicion.deaths >= MAX_DEATHS else entry.suspicion.crashes:
             self._crash_memory.remember(digest_request(entry.request), crashes, time.monotonic())
 
@@ -198,14 +200,14 @@ class ElasticClient(ZmqEngineClient):
         """This looks at every request, so it waits while clients do. A late mark only distrusts more tokens."""
         if self._progress_at > max(self._marked_at, self._regrouped_at) and self._membership.serving:
             self._marked_at = time.monotonic()
-            distrust.mark_progress(self.ledger.entries, time.time())
+            distrust.mark_progress(self.ledger.entries, self._marked_at)
 
     def find_overdue(self) -> list[str]:
         """Return the requests that have waited out the hold timeout for a group that finishes no step."""
         timeout_s = max(self.availability.hold_timeout_s, MIN_STALL_TIMEOUT_S)
         if self.stalled_s <= timeout_s:
             return []
-        arrived_before = time.time() - timeout_s
+        arrived_before = time.monotonic() - timeout_s
         return [entry.request_id for entry in self.ledger.entries if entry.request.arrival_time < arrived_before]
 
     @property
@@ -236,7 +238,8 @@ class ElasticClient(ZmqEngineClient):
 
     def list_responses(self, query: ListResponses) -> ResponsesListed:
         """A running request counts even without a token, because one may be on its way here."""
-        ids, complete = self._recent_responses.find(query.since or 0.0, map(_get_external_id, self.ledger.entries))
+        since = -math.inf if query.since is None else query.since
+        ids, complete = self._recent_responses.find(since, map(_get_external_id, self.ledger.entries))
         return ResponsesListed(query.serial, len(ids), tuple(ids[:MAX_LISTED_RESPONSES]), complete)
 
     async def apply_membership(self, membership: Membership) -> MembershipResult:
@@ -426,7 +429,8 @@ class ElasticClient(ZmqEngineClient):
             return self._free_remote_blocks(request)
         if self._remote_prefill is not None:
             self._remote_prefill.validate(request)
-        request = pack_prompt(request)
+        # vLLM's time of day stays with the API server, for its metrics. Ranks only compare arrivals with each other.
+        request = pack_prompt(replace(request, arrival_time=time.monotonic()))
         prefix = make_prefix_keys(request) if self.vllm_config.cache_config.enable_prefix_caching else None
         if (crashes := self._crash_memory.recall(lambda: digest_request(request), time.monotonic())) >= MAX_CRASHES:
             raise NotServedError(REPEATED_CULPRIT_REASON, HTTPStatus.UNPROCESSABLE_ENTITY)
@@ -477,6 +481,7 @@ class ElasticClient(ZmqEngineClient):
         membership = self._membership
         self.observer.on_attempt_start(request_id, attempt, membership.ranks[owner], membership.epoch, tokens)
         attempt.current_wave = self.current_wave
+        attempt.sampling_params = with_lease_age(attempt.sampling_params, time.monotonic() - attempt.arrival_time)
         try:
             self._send(EngineCoreRequestType.ADD, VLLM.to_wire_request(attempt), owner)
             self._wake_engines(owner)

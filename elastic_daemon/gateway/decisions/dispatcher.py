@@ -90,11 +90,18 @@ class Dispatcher:
         daemon.is_expected, daemon.is_silent = self.now - daemon.seen_at < self._timeouts.hold_s, is_silent
         daemon.polled, daemon.status, daemon.is_reachable = poll, status, is_reachable
         daemon.last_status = status or daemon.last_status
-        if status is not None and status.corruption[0] and status.corruption != daemon.corruption:
-            daemon.corruption = status.corruption
-            self._end_distrusted(daemon, self.now - (status.sent_at - status.corruption[1]) - POLL_DELAY_S)
+        if status is not None and status.corruption != daemon.corruption:
+            self._on_corruption(daemon, status)
         for request in [request for request in self.held if is_available(daemon, request)]:
             self._place(request)
+
+    def _on_corruption(self, daemon: Daemon, status: ServerStatus) -> None:
+        count, since = status.corruption[0], self.now - (status.sent_at - status.corruption[1]) - POLL_DELAY_S
+        # A new head repeats the last finding on its own clock. That of a restarted daemon is more recent.
+        if count and (count != daemon.corruption[0] or since > daemon.corruption_seen_at):
+            daemon.corruption_seen_at = self.now
+            self._end_distrusted(daemon, since)
+        daemon.corruption = status.corruption
 
     def _end_distrusted(self, daemon: Daemon, since: float) -> None:
         """A daemon confirms the tokens of the streams that it has, but cannot know those that have left it."""

@@ -24,6 +24,7 @@ class Daemon:
     is_expected: bool = True  # that was within the hold timeout, so no request is refused for its absence
     polled: int = 0  # the number of the last poll
     corruption: tuple[int, float] = (0, 0.0)  # the last that it has reported
+    corruption_seen_at: float = 0.0
     in_flight: int = 0
     conversations: Counter[bytes] = field(default_factory=Counter)  # of the requests in flight
 

@@ -94,7 +94,10 @@ class Head:
                 self._jobs.spawn(refuse_clients(ListenBacklog(listener), self._get_refusal_cutoff))
         self._jobs.spawn(
             self._agents.send_heartbeats(
-                self._get_node_unready_reason, self._frontend.are_moves_pending, self._get_client_policy
+                self._get_node_unready_reason,
+                self._frontend.are_moves_pending,
+                self._get_client_policy,
+                self._loop.allows_resets,
             )
         )
         if settings.health_port is not None:
@@ -180,7 +183,8 @@ class Head:
             state = make_portable(snapshot), dict(barred), self._commit
             replicated = ReplicatedState(self._config_digest, *version, *state, heads=head.heads, adapters=adapters)
             has_stopped = snapshot.ended is not None and snapshot.ended[0] == EXIT_STOPPED
-            self._agents.replicate(replace(replicated, is_stopping=has_stopped or snapshot.stop_by is not None))
+            is_stopping = has_stopped or snapshot.stop_by is not None
+            self._agents.replicate(replace(replicated, is_stopping=is_stopping, now=time.monotonic()))
             if self._election is not None:
                 config_digest = digest_config(make_configure_request(self._settings))
                 self._election.model = describe_model(config_digest, self._commit)

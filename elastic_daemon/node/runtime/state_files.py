@@ -9,7 +9,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from elastic_daemon.controller.protocol import Incident
 from elastic_daemon.node.runtime.rank_files import try_unlink
 from elastic_daemon.settings.schema import AutoscaleMode, Settings
 from watchdog.policy.state import move_corrupt_file, write_atomically
+from watchdog.system.clock import describe_clock, measure_step_s, shift_from, to_monotonic, to_steady
 
 log = structlog.get_logger(__name__)
 
@@ -86,7 +87,8 @@ def _parse_barred(body: Mapping[str, Any]) -> dict[str, str]:
 
 def load_incidents(settings: Settings) -> tuple[Incident, ...]:
     def parse(body: Mapping[str, Any]) -> tuple[Incident, ...]:
-        return msgspec.convert(body["incidents"], tuple[Incident, ...])
+        stored, shift = msgspec.convert(body["incidents"], tuple[Incident, ...]), shift_from(body.get("clock"))
+        return tuple(replace(one, at=round(to_monotonic(one.at + shift), 3)) for one in stored)
 
     return load_state(incidents_path(settings), "incidents", parse) or ()
 
@@ -94,7 +96,9 @@ def load_incidents(settings: Settings) -> tuple[Incident, ...]:
 def save_incidents(settings: Settings, incidents: Collection[Incident], gpus: Collection[str | None]) -> None:
     """Replace the incidents of these `gpus`, because other daemons may share the file."""
     others = [one for one in load_incidents(settings) if one.gpu not in gpus]
-    save_state(incidents_path(settings), incidents=[*map(asdict, (*others, *incidents))])
+    step_s = measure_step_s()
+    stored = [asdict(replace(one, at=to_steady(one.at) + step_s)) for one in (*others, *incidents)]
+    save_state(incidents_path(settings), incidents=stored, clock=describe_clock(step_s))
 
 
 def incidents_path(settings: Settings) -> Path:

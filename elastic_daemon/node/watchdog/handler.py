@@ -1,7 +1,6 @@
 """A node's end of the watchdog protocol (docs/watchdog.md): it answers queries, and passes reports on."""
 
 import secrets
-import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,6 +13,7 @@ from elastic_daemon.node.watchdog.reports import NOT_CONFIGURED, GpusBody, Repor
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.node_messages import NodeGpus, NodeVerdict
 from watchdog.heartbeat.writer import page_path
+from watchdog.system.clock import describe_clock, steady_time
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class GpuRecords:
 
     allowed: GpuAllowList
     initial: tuple[str, ...] | None = None  # in device order, spares last; None if unknown
-    released: dict[str, float] = field(default_factory=dict)  # wall-clock time of each GPU's last release
+    released: dict[str, float] = field(default_factory=dict)  # the steady time of each GPU's last release
     slots: dict[str, str] = field(default_factory=dict)  # PCI addresses, which a hung GPU does not reveal
     busy: frozenset[str] = frozenset()  # another job used them at startup, so they come last in every list
 
@@ -75,7 +75,7 @@ class WatchdogHandler:
 
     def release_gpu(self, uuid: str) -> None:
         """Record an operator's release. The watchdog reads it from the bindings and clears the history up to now."""
-        self.gpus.released[uuid] = time.time()
+        self.gpus.released[uuid] = steady_time()
 
     def request_resend(self) -> None:
         """Make the watchdog resend its current verdicts, as it does for a restarted daemon."""
@@ -103,6 +103,7 @@ class WatchdogHandler:
             "min_ranks": watched.min_ranks,
             "ranks": rows,
             "released": dict(self.gpus.released),
+            **({"clock": describe_clock()} if self.gpus.released else {}),
             "resettable": [gpu.uuid for gpu in self.last_list.gpus] if self.last_list and watched.allows_resets else [],
             **({"doubted": list(self._flagged)} if self._flagged else {}),
         }

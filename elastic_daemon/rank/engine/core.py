@@ -79,7 +79,7 @@ from elastic_daemon.vllm_compat.requests.packed_prompt import (
     encode_hashes,
     has_known_hashes,
 )
-from elastic_daemon.vllm_compat.requests.resume_request import restore_output_tokens
+from elastic_daemon.vllm_compat.requests.resume_request import note_lease_start, restore_output_tokens
 from elastic_daemon.wire.codec import InvalidMessage
 from elastic_daemon.wire.control_client import ControlClient
 from elastic_daemon.wire.engine_ids import GRAMMAR_TOO_SLOW, PROMPT_HASHES_CALL_ID, encode_zmq_identity, first_wave
@@ -240,6 +240,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._start_seconds[name], self._phase_started_at = round(now - self._phase_started_at, 3), now
 
     def preprocess_add_request(self, request: EngineCoreRequest) -> tuple[Request, int]:
+        note_lease_start(request.sampling_params, time.monotonic())
         tokens = VLLM.from_wire_request(request).prompt_token_ids  # may be an array
         if request.lora_request is not None:
             request.lora_request = self._adapters.admit(request.lora_request)

@@ -78,12 +78,13 @@ class IntegrityMonitor(NullIntegrityMonitor):
         self._epoch, self._serving = 0, False
         self._passes: dict[int, ShardChecked] = {}  # by shard, since the last RankChecked
         self._mismatched_shards: set[int] = set()  # until a confirmation
-        self._num_unconfirmed, self._last_good_at = 0, time.time()
+        self._num_unconfirmed, self._last_good_at = 0, time.monotonic()
         self._instruction: p.CheckIntegrity | None = None
         self._num_requests = 0  # shards use this count, because a new supervisor may reuse a serial
         self._last_requested_at = self._next_look_at = 0.0
         self._num_findings = 0
         self._finding: p.RankCorrupted | None = None  # until it is repaired
+        self._damaged_after = 0.0  # when all that the finding names was last seen intact
 
     @property
     def is_corrupted(self) -> bool:  # type: ignore[override]  # read-only
@@ -166,9 +167,10 @@ class IntegrityMonitor(NullIntegrityMonitor):
             serial, self._instruction = self._instruction.serial, None
         self._passes.clear()
         period_s, seconds = max(report.period_s for report in passes), max(report.seconds for report in passes)
-        self._num_unconfirmed, self._last_good_at = 0, time.time() - period_s  # when the pass began
+        self._num_unconfirmed, self._last_good_at = 0, time.monotonic() - period_s  # when the pass began
         audits, step = tuple(report.audit for report in passes), min(report.step for report in passes)
-        self._send(p.RankChecked(*self._identity, self._epoch, serial, period_s, seconds, audits, step))
+        checked = serial, period_s, seconds, audits, step
+        self._send(p.RankChecked(*self._identity, self._epoch, *checked, sent_at=time.monotonic()))
 
     def on_weights_changed(self) -> None:
         """Confirm what a move or a host copy has found in this process, after that has ended the epoch.
@@ -201,7 +203,8 @@ class IntegrityMonitor(NullIntegrityMonitor):
             log.info("weights_repaired", slots=len(finding.slots))
 
     def _send_finding(self, finding: p.RankCorrupted, epoch: int) -> None:
-        self._send(replace(finding, epoch=epoch, sent_at=time.time()))
+        now = time.monotonic()
+        self._send(replace(finding, epoch=epoch, unverified_s=now - self._damaged_after, sent_at=now))
 
     @property
     def _full_read_s(self) -> float:
@@ -238,6 +241,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
         size = self._slots_per_shard
         self._num_findings += 1
         self._passes.clear()
+        self._damaged_after = min(damage.last_good_at for damage in found.values())
         self._finding = finding = p.RankCorrupted(
             *self._identity,
             self._epoch,
@@ -246,7 +250,7 @@ class IntegrityMonitor(NullIntegrityMonitor):
             tensors=tuple(name for damage in found.values() for name in damage.tensors)[:MAX_NAMED_TENSORS],
             slots=tuple((layer, shard * size + slot) for shard in found for layer, slot in found[shard].slots),
             dense=any(damage.dense for damage in found.values()),
-            last_good_at=min(damage.last_good_at for damage in found.values()),
+            unverified_s=time.monotonic() - self._damaged_after,
         )
         self._send_finding(finding, self._epoch)
         log.error("weights_changed", shards=list(found), tensors=finding.tensors, slots=len(finding.slots))

@@ -34,7 +34,7 @@ class Damage:
     tensors: tuple[str, ...]
     slots: tuple[tuple[int, int], ...]  # (layer, slot of this process)
     dense: bool  # something outside the expert slots is damaged
-    last_good_at: float  # Unix time at which all of it was last seen intact
+    last_good_at: float  # monotonic time at which all of it was last seen intact
 
 
 @dataclass
@@ -71,7 +71,7 @@ class WeightChecker:
         self._add_pieces(references.pieces, layer)
 
     def _add_pieces(self, pieces: Sequence[Piece | PackedPiece], layer: int | None = None) -> None:
-        now = time.time()
+        now = time.monotonic()
         self._entries += [_Entry(piece, layer, now) for piece in pieces]
         self.total_bytes += sum(piece.nbytes for piece in pieces)
 
@@ -112,7 +112,7 @@ class WeightChecker:
                 break
             end, size = end + 1, size + piece_bytes
         if entries := self._entries[self._position : end]:
-            self._queued.append(_QueuedComparison(entries, time.time(), PendingCopy(_compare(entries).any())))
+            self._queued.append(_QueuedComparison(entries, time.monotonic(), PendingCopy(_compare(entries).any())))
         self._position = end
         return size
 

@@ -42,6 +42,7 @@ from elastic_daemon import patches
 from elastic_daemon.errors import StartError
 from elastic_daemon.vllm_compat.kv_transfer.connectors import safe_lease_s
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
+from elastic_daemon.vllm_compat.requests.resume_request import get_lease_start
 
 log = structlog.get_logger(__name__)
 
@@ -138,7 +139,7 @@ class ElasticNixlScheduler(NixlPullConnectorScheduler):
     def on_new_request(self, request: Request) -> None:
         super().on_new_request(request)
         if (lease := self._heartbeat_req_engine.get(request.request_id)) is not None:
-            get_connector_worker().lease_renewed_at[lease] = time.monotonic() - (time.time() - request.arrival_time)
+            get_connector_worker().lease_renewed_at[lease] = get_lease_start(request.sampling_params, time.monotonic())
 
     def _stop_heartbeat(self, req_id: str) -> None:
         if (lease := self._heartbeat_req_engine.get(req_id)) is not None:

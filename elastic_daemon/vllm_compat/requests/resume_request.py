@@ -18,6 +18,8 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 RESUME_KEY = "elastic_output_token_ids"
 RANK_HINT_KEY = "elastic_rank_hint"
 ADMISSION_KEY = "elastic_admission_epoch"
+LEASE_AGE_KEY = "elastic_lease_age_s"
+LEASE_START_KEY = "elastic_lease_start"
 
 
 def make_resume_params(params: SamplingParams, output_token_ids: Sequence[int]) -> SamplingParams:
@@ -66,6 +68,27 @@ def has_remote_blocks(params: SamplingParams | None) -> bool:
     """Return True if a prefill server has computed the prompt."""
     transfer = ((params.extra_args if params is not None else None) or {}).get("kv_transfer_params")
     return isinstance(transfer, Mapping) and bool(transfer.get("do_remote_prefill"))
+
+
+def with_lease_age(params: SamplingParams | None, age_s: float) -> SamplingParams | None:
+    """Return parameters that say how long remote blocks have waited. The rank's node may have another clock."""
+    if params is None or not has_remote_blocks(params):
+        return params
+    aged = copy.copy(params)
+    aged.extra_args = {**(params.extra_args or {}), LEASE_AGE_KEY: age_s}
+    return aged
+
+
+def note_lease_start(params: SamplingParams | None, now: float) -> None:
+    """Convert the age to the rank's clock. Call this when the request arrives, because it may wait for a step."""
+    if params is not None and params.extra_args is not None and has_remote_blocks(params):
+        age_s = params.extra_args.get(LEASE_AGE_KEY)  # a request that only frees its blocks has the client's, if any
+        params.extra_args[LEASE_START_KEY] = now - (age_s if isinstance(age_s, float) else 0.0)
+
+
+def get_lease_start(params: SamplingParams | None, default: float) -> float:
+    extra: dict[str, float] = (params.extra_args if params is not None else None) or {}
+    return extra.get(LEASE_START_KEY, default)
 
 
 def without_remote_blocks(params: SamplingParams | None) -> SamplingParams | None:

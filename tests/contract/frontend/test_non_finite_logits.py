@@ -1,6 +1,7 @@
 """The front end with fake ranks that report non-finite logits: what ranks, the supervisor and clients get."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from http import HTTPStatus
@@ -20,6 +21,7 @@ from elastic_daemon.wire.engine_ids import NON_FINITE_LOGITS
 from elastic_daemon.wire.frontend_messages import Membership, RequestsLost
 from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, request
 from tests.contract.frontend.fake_frontend import FROM_FRONTEND, FakeFrontend, RequestState
+from tests.support.clock import STEPS_S, step_clock
 
 pytestmark = pytest.mark.newer_vllm
 
@@ -133,6 +135,24 @@ async def test_repair_resumes_requests_and_drops_prefixes(harness: Harness) -> N
     assert params is not None and not params.skip_reading_prefix_cache
     await harness.frontend._on_check_finished(serial)
     assert harness.state.known == ["r"] and await harness.requested_checks() == []
+
+
+@pytest.mark.parametrize("step_s", STEPS_S)
+async def test_repair_generates_the_unverified_tokens_again_after_a_clock_step(harness, monkeypatch, step_s) -> None:
+    await harness.client.add_request_async(request("r"))
+    owner = harness.client.ledger.get("r").owner
+    await harness.engines[owner].added()
+    since = 0.0
+    for token in (7, 8):
+        since = time.monotonic()
+        await harness.engines[owner].send_tokens("r", token)
+        await harness.delivered()
+        harness.client.mark_progress()
+        step_clock(monkeypatch, step_s)
+    await harness.publish(serving=False, cache_generation=1, distrusted_since=since)
+    entry = harness.client.ledger.get("r")
+    assert (list(entry.output_token_ids), list(entry.trust.unconfirmed)) == ([7], [8])
+    assert 0 <= time.monotonic() - entry.request.arrival_time < 30
 
 
 async def test_request_waits_through_a_drain_and_a_new_supervisor(harness: Harness) -> None:

@@ -3,7 +3,6 @@
 import math
 import socket
 import threading
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -92,12 +91,15 @@ class SlowWorld(ConsumerWorld):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, connected: bool = True) -> None:
         super().__init__(ElasticScheduler, monkeypatch, seed=1)
         self.now = 0.0
-        monkeypatch.setattr(nixl, "time", SimpleNamespace(monotonic=lambda: self.now, time=time.time))
+        monkeypatch.setattr(nixl, "time", SimpleNamespace(monotonic=self.read_clock))
         self.network.chance = 0
         self.ask("r0")
         if connected:
             self.worker.connector_worker._ensure_handshake(self.servers[0].name, self.servers[0].name, 1, 1)
             self.handshakes.run()
+
+    def read_clock(self) -> float:
+        return self.now
 
     def extra(self, prompt: list[int]) -> dict[str, Any]:
         return {"kv_transfer_params": self.servers[0].prefill("prompt", prompt)}

@@ -24,7 +24,7 @@ def corrupt(
 ) -> list[p.Action]:
     tensors, slots = (tensor or f"w{rank}",), () if dense else SLOTS
     epoch = shell.controller.epoch
-    return shell.send(p.RankCorrupted(*shell.identity(rank), epoch, serial, shard, tensors, slots, dense, 86400.0))
+    return shell.send(p.RankCorrupted(*shell.identity(rank), epoch, serial, shard, tensors, slots, dense, 3.0))
 
 
 def repair_of(actions: list[p.Action]) -> str:

@@ -43,7 +43,7 @@ def test_damaged_slots_are_reloaded_in_place() -> None:
     assert events("corruption_detected", actions) == [
         {
             "rank": 1, "incarnation": 2, "gpu": B, "host": "localhost", "shard": 0, "tensors": ("w1",),
-            "last_good_at": "1970-01-02T00:00:00.000+00:00", "cause": "checksum", "action": "reload", "repeat": False,
+            "last_good_at": shell.now - 3.0, "cause": "checksum", "action": "reload", "repeat": False,
             "software_suspected": False, "cache_generation": 1,
         }
     ]  # fmt: skip
@@ -249,3 +249,24 @@ def test_next_head_keeps_the_incidents_and_the_highest_generation() -> None:
     shell.snapshot = adoption.state.controller
     assert published(fail_over(shell, gpus=GpuPool(gpus, 1, 0.0))).cache_generation == 5
     assert repair_of(corrupt(shell.settle(), 1, 2)) == "exclude"
+
+
+@pytest.mark.parametrize("ahead_s", [-1e6, 0.0, 1e6])
+@pytest.mark.parametrize("delay_s", [0.0, 20.0])
+def test_neither_the_clock_of_a_rank_nor_a_late_report_shortens_the_distrust(ahead_s: float, delay_s: float) -> None:
+    shell = serving()
+    identity, epoch, sent_at = shell.identity(1), shell.controller.epoch, shell.now
+    shell.send(p.RankChecked(*identity, epoch, 0, 4.0, 0.0, (), sent_at=sent_at + ahead_s))
+    finding = p.RankCorrupted(*identity, epoch, 1, 0, ("w",), SLOTS, False, 3.0, sent_at + ahead_s)
+    assert published(shell.send(finding, after=delay_s)).distrusted_since == pytest.approx(sent_at - 3.0, abs=0.05)
+
+
+def test_ages_reach_the_next_head_whatever_its_clock() -> None:
+    shell = serving()
+    corrupt(shell, 1)
+    found_at = shell.now
+    assert shell.settle().snapshot is not None
+    sent = ReplicatedState("config", "head", 1, 2, make_portable(shell.snapshot), {}, now=found_at + 10)
+    offered = replace(sent.received(5e6), now=5e6 + 1000)  # an agent has kept it for that long
+    saved = offered.received(40.0).controller
+    assert (40.0 - saved.incidents[0].at, 40.0 - saved.distrusted_since) == pytest.approx((1010, 1013))

@@ -111,7 +111,7 @@ def test_outvoted_rank_is_restarted(lasting: bool) -> None:
     actions = answer(shell, {1: WRONG} if lasting else {})
     (event,) = events("corruption_detected", actions)
     assert (event["gpu"], event["cause"], event["action"], event["cache_generation"]) == (B, "audit", "restart", 1)
-    assert event["last_good_at"] == "1969-12-31T23:59:57.000+00:00", "the start of its last clean check"
+    assert event["last_good_at"] == -3.0, "the start of its last clean check"
     assert killed(actions) == [1] and not of(p.CheckFinished, actions)
 
 

@@ -2,10 +2,11 @@
 
 import asyncio
 import itertools
+import time
 from collections.abc import Callable, Mapping
-from datetime import datetime
 from typing import Any, Final
 
+from elastic_daemon.controller.health_report import iso_time
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.frontend_messages import ListResponses, ResponsesListed
 
@@ -22,12 +23,13 @@ class AffectedResponses:
         self._pending: dict[int, tuple[Mapping[str, Any], asyncio.TimerHandle]] = {}
 
     def record(self, fields: Mapping[str, Any], send: Callable[[ListResponses], None] | None) -> None:
-        """`send` is None without a front end."""
-        serial, last_good_at = next(self._serials), fields["last_good_at"]
+        """`last_good_at` in `fields` is a monotonic time. `send` is None without a front end."""
+        serial, since = next(self._serials), fields["last_good_at"]
+        if since is not None:
+            fields = {**fields, "last_good_at": iso_time(since + time.time() - time.monotonic())}
         self._pending[serial] = fields, asyncio.get_running_loop().call_later(REPLY_TIMEOUT_S, self.give_up)
         if send is None:
             return self.give_up()
-        since = None if last_good_at is None else datetime.fromisoformat(last_good_at).timestamp()
         send(ListResponses(serial, since))
 
     def on_listed(self, reply: ResponsesListed) -> None:

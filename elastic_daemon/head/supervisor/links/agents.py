@@ -184,7 +184,7 @@ class AgentLinks:
         self._links.add(hello.host, NodeLink(peer.send, (hello.store_host, hello.store_port)))
         if self._shutdown_deadline is not None:
             peer.send(m.ShutdownStarted(self._shutdown_deadline - now))
-        state = m.STATE_DECODER.decode(hello.state.encode()) if hello.state else None
+        state = m.STATE_DECODER.decode(hello.state.encode()).received(now) if hello.state else None
         ranks = {(rank.rank, rank.incarnation): rank.pids for rank in hello.ranks}
         self._admission.on_connect(
             r.Application(hello.host, hello.gpus, hello.life, ranks, state, hello.is_cut_off, hello.rank_limit), now
@@ -265,7 +265,7 @@ class AgentLinks:
                 case r.AcceptNode(node):
                     self.send(node, m.JoinAccepted())
                     if self._state is not None:
-                        self.send(node, self._state)
+                        self.send(node, replace(self._state, now=time.monotonic()))
                 case r.RejectNode(node, reason):
                     self.send(node, m.JoinRejected(reason, final=True))
                 case r.KillUnknownRank(node, identity):

@@ -24,6 +24,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from elastic_daemon.vllm_compat.requests.resume_request import note_lease_start, with_lease_age
 from tests.contract.rank.engine.scheduler_parts import sampled
 from tests.support.documents import ROOT
 
@@ -89,6 +90,9 @@ class World:
         config.scheduler_config.async_scheduling = kind is ElasticAsyncScheduler
         return config
 
+    def read_clock(self) -> float:
+        return time.monotonic()
+
     def ask(self, name: str) -> None:
         """Add a random request. Many requests share a prefix."""
         begin = [5 + self.random.randrange(7)] * self.random.choice((40, 70))
@@ -98,8 +102,9 @@ class World:
     def ask_for(self, name: str, prompt: list[int], more: int) -> None:
         hasher = get_request_block_hasher(self.block, sha256)
         params = SamplingParams(max_tokens=more, ignore_eos=True, extra_args=self.extra(prompt))
-        arrived = time.time() - self.late_s
-        request = Request(name, prompt, params, None, arrival_time=arrived, block_hasher=hasher)
+        params = with_lease_age(params, float(self.late_s))
+        note_lease_start(params, self.read_clock())
+        request = Request(name, prompt, params, None, block_hasher=hasher)
         self.truth[name], self.requests[name] = continue_tokens(prompt, more), request
         self.scheduler.add_request(request)
 

@@ -100,9 +100,9 @@ def test_fills_and_swapped_rows_are_found(shape: tuple[int, int], value: float |
 def test_damage_names_all_tensors_and_slots_and_the_last_good_pass() -> None:
     layers, checker = make_experts()
     checker.add_dense({"norm": (norm := torch.ones(8))})
-    started = time.time()
+    started = time.monotonic()
     assert not run_pass(checker)
-    damaged_at = time.time()
+    damaged_at = time.monotonic()
     layers[0]["w"][2, -1, -1] = layers[1]["scale"][1] = 0
     assert run_pass(checker) and run_pass(checker)
     damage = checker.find_damage()

@@ -81,7 +81,7 @@ class Corrupted(World):
         self.upsets[self.devices(process)[shard]] += 1
         self.ever_damaged |= {(identity, *slot) for slot in slots}
         self.accused.add(identity)
-        details = self.serials[identity], shard, tensors, slots, rng.random() < 0.4, self.now
+        details = self.serials[identity], shard, tensors, slots, rng.random() < 0.4, 1.0
         self.findings[identity] = finding = p.RankCorrupted(*identity, process.epoch, *details)
         if process.mode == "stepping":
             process.mode = "faulted"

@@ -20,6 +20,7 @@ from elastic_daemon.node.watchdog.routes import build_watchdog_app
 from tests.unit.controller.test_health import view
 from tests.unit.node.watchdog.fake_supervisor import FakeSupervisor, verdict_body
 from watchdog.bindings import Binding, parse_bindings
+from watchdog.system.clock import steady_time
 
 
 @pytest.fixture
@@ -61,9 +62,9 @@ async def test_bindings_before_the_engine_is_configured(client: httpx.AsyncClien
 
 async def test_release_appears_in_bindings_with_its_time(supervisor: FakeSupervisor, tmp_path: Path) -> None:
     handler = supervisor.make_handler(tmp_path)
-    before = time.time()
+    before = steady_time()
     handler.release_gpu("GPU-b")
-    assert before <= parse_bindings(handler.bindings()).released["GPU-b"] <= time.time()
+    assert before <= parse_bindings(handler.bindings()).released["GPU-b"] <= steady_time()
     first = handler.bindings()["released"]["GPU-b"]
     handler.release_gpu("GPU-b")
     assert handler.bindings()["released"]["GPU-b"] > first, "a second release clears later failures too"

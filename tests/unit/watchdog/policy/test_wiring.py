@@ -168,7 +168,7 @@ def test_state_file_keeps_its_format(tmp_path):
     (tmp_path / state.STATE_FILE_NAME).write_text(json.dumps({"version": 1, "gpus": {"GPU-0": old}}))
     WatchdogRun(tmp_path).run(1, HEALTHY)
     body = json.loads((tmp_path / state.STATE_FILE_NAME).read_text())
-    assert body["gpus"]["GPU-0"].pop("wired")
+    assert body["gpus"]["GPU-0"].pop("wired") and body.pop("clock")
     assert body == {"version": 1, "gpus": {"GPU-0": old}}
 
 
