@@ -173,7 +173,8 @@ httpRoute:
   paths: [/v1]
   annotations: {}
 
-# The account of workers and the single pod, for example for a cloud identity. By default it is the namespace's.
+# The account of workers and the single pod, for example for a cloud identity. By default it is the namespace's,
+# but the chart creates one for pods without gpusPerNode that download the model.
 serviceAccount:
   create: false
   # An existing account, unless `create` is set. Default: the release's name.

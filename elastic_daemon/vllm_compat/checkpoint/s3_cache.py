@@ -215,7 +215,7 @@ def _list_files(url: str) -> Objects:
             raise StartError(f"no response for {HUB_TIMEOUT_S:g} s")
 
     try:
-        return run_in_fork(translate_errors()(lambda: S3Prefix(url).list_files()), "lists the model", check_deadline)
+        return run_in_fork(translate_errors()(lambda: S3Prefix(url).list_versions()), "lists the model", check_deadline)
     except ElasticError as error:
         raise type(error)(f"{url} cannot be listed: {error}") from error
 

@@ -9,6 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,8 @@ MODEL_DIRECTORIES: Final = ("", "additional_chat_templates/")
 DEFAULT_CONCURRENCY: Final = 16
 DOWNLOAD_REQUEST_ATTEMPTS: Final = 8
 """For each part of 8 MiB. boto3 waits for a random time below 1, 2, 4, ... seconds between them."""
+SAMPLE_BYTES: Final = 256 << 10
+SAMPLE_SEPARATOR: Final = "#"
 CHANGED_MESSAGE: Final = "its objects changed during the download; start again when the upload is complete"
 CREDENTIALS_HINT: Final = "check the credentials, and that they allow s3:ListBucket and s3:GetObject"
 PERMANENT_ERRORS: Final = ("AccessDenied", "AllAccessDisabled", "InvalidAccessKeyId", "SignatureDoesNotMatch")
@@ -32,7 +35,7 @@ PERMANENT_ERRORS: Final = ("AccessDenied", "AllAccessDisabled", "InvalidAccessKe
 
 
 class S3Object(NamedTuple):
-    """Some stores give all versions of an object the same ETag, or none."""
+    """Some stores give all versions of an object the same ETag, or none. Then `modified` ends with a sample's hash."""
 
     etag: str
     size: int
@@ -51,6 +54,7 @@ class S3Prefix:
         logging.disable()  # At debug level, botocore logs signed requests and the responses that hold credentials.
         self._bucket, _, path = url.removeprefix(S3_SCHEME).rstrip("/").partition("/")
         self._prefix = path and f"{path}/"
+        self._concurrency = concurrency
         self._transfer = TransferConfig(max_concurrency=concurrency, preferred_transfer_client="classic")
         retries: dict[str, Any] = {"mode": "standard"}
         if is_patient and "AWS_MAX_ATTEMPTS" not in os.environ:
@@ -80,6 +84,25 @@ class S3Prefix:
                         )
         return files
 
+    def list_versions(self) -> dict[str, S3Object]:
+        """Like `list_files`, but sample the objects whose ETag says nothing. A date has whole seconds, or is absent."""
+        files = self.list_files()
+        sizes = {one.etag: {other.size for other in files.values() if other.etag == one.etag} for one in files.values()}
+
+        def add_sample(name: str) -> S3Object:
+            listed, digest = files[name], hashlib.sha256()
+            if (listed.etag.strip('"') and len(sizes[listed.etag]) == 1) or not (listed.size and is_versioned(name)):
+                return listed
+            last = max(listed.size - SAMPLE_BYTES, 0)
+            for start in sorted({0, last // 2, last}):
+                span = f"bytes={start}-{min(start + SAMPLE_BYTES, listed.size) - 1}"
+                response = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name, Range=span)
+                digest.update(response["Body"].read())
+            return listed._replace(modified=f"{listed.modified}{SAMPLE_SEPARATOR}{digest.hexdigest()[:16]}")
+
+        with ThreadPoolExecutor(self._concurrency) as threads:
+            return dict(zip(files, threads.map(add_sample, files), strict=True))
+
     def download(self, name: str, listed: S3Object, file: BinaryIO) -> None:
         """Write the listed version of an object to `file`, or fail."""
         self._etags[self._prefix + name] = listed.etag
@@ -102,6 +125,11 @@ class S3Prefix:
         """boto3 would take whichever version is current when it starts on an object."""
         if etag := self._etags.get(params["Key"], "").strip('"'):
             params["IfMatch"] = f'"{etag}"'
+
+
+def is_versioned(name: str) -> bool:
+    """Other JSON files are often results, and are written while the model is served."""
+    return not name.endswith(".json") or matches_any(name, METADATA_FILES)
 
 
 def _md5(file: io.BufferedReader | io.BytesIO) -> str:

@@ -23,7 +23,14 @@ from elastic_daemon.errors import StartError
 from elastic_daemon.settings.model_location import S3_SCHEME
 from elastic_daemon.vllm_compat.checkpoint.blobs import HASHING_THREADS, hash_blob, mark_intact, remove_damaged_files
 from elastic_daemon.vllm_compat.checkpoint.download import HubSource
-from elastic_daemon.vllm_compat.checkpoint.s3_client import CHANGED_MESSAGE, S3Object, S3Prefix, translate_errors
+from elastic_daemon.vllm_compat.checkpoint.s3_client import (
+    CHANGED_MESSAGE,
+    SAMPLE_SEPARATOR,
+    S3Object,
+    S3Prefix,
+    is_versioned,
+    translate_errors,
+)
 
 MANIFEST: Final = ".complete"
 """A snapshot's `Snapshot`, which is written last."""
@@ -62,13 +69,19 @@ class Snapshot(msgspec.Struct, frozen=True):
     def find_changes(self, objects: Objects) -> list[str]:
         """Return the files that the store now lists differently. Those with only a new date come last."""
         names = {*self.objects, *(name for name in objects if matches_any(name, METADATA_FILES))}
-        changed = sorted(name for name in names if objects.get(name) != self.objects.get(name))
+        changed = sorted(name for name in names if not _is_same(self.objects.get(name), objects.get(name)))
         return sorted(changed, key=lambda name: objects.get(name, ())[:2] == self.objects.get(name, ())[:2])
 
 
+def _is_same(stored: S3Object | None, listed: S3Object | None) -> bool:
+    """The manifest of an earlier release has no samples."""
+    if stored is None or listed is None:
+        return False
+    return stored in (listed, listed._replace(modified=listed.modified.partition(SAMPLE_SEPARATOR)[0]))
+
+
 def name_listing(objects: Objects) -> str:
-    """Other JSON files are often results, and are written while the model is served."""
-    used = (name for name in objects if not name.endswith(".json") or matches_any(name, METADATA_FILES))
+    used = filter(is_versioned, objects)
     return digest_value([(name, *objects[name]) for name in sorted(used)])[:LISTING_DIGITS]
 
 
@@ -121,7 +134,7 @@ def download_files(source: S3Source, objects: Objects, names: Iterable[str], con
 
     with ThreadPoolExecutor(HASHING_THREADS) as threads:
         list(threads.map(download, names))
-    if name_listing(prefix.list_files()) != name_listing(objects):
+    if name_listing(prefix.list_versions()) != name_listing(objects):
         raise StartError(CHANGED_MESSAGE)
 
 

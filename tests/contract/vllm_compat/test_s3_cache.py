@@ -7,7 +7,6 @@ import os
 import resource
 import signal
 import socket
-import time
 from unittest.mock import Mock
 
 import pytest
@@ -139,14 +138,13 @@ def test_keys_cannot_leave_the_cache(url):
 )
 def test_the_served_version_stays_until_a_revision_names_another(server, url, tmp_path, monkeypatch, etag):
     def list_files(self, original=S3Prefix.list_files):
-        return {name: one._replace(etag=etag) for name, one in original(self).items()}
+        return {name: one._replace(etag=etag, modified="None") for name, one in original(self).items()}
 
     if etag is not None:
         monkeypatch.setattr(S3Prefix, "list_files", list_files)
         monkeypatch.setattr(S3Prefix, "_require_etag", lambda *_, **__: None)
     old, old_commit = localize(url)
     assert not localize(url)[0].warnings
-    time.sleep(0 if etag is None else 1)  # dates have whole seconds
     server.upload(tmp_path.name, {"1.safetensors": b"new"})
     kept, commit = localize(url)
     assert (read(kept.model), commit) == (FILES, old_commit)

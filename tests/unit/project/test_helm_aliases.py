@@ -329,7 +329,7 @@ def test_every_pod_that_downloads_can_reach_s3(values):
         assert container["envFrom"] == [{"secretRef": {"name": "aws"}}]
         assert accounts[pod["spec"]["serviceAccountName"]] == {"eks.io/role-arn": "r"}
         assert name == "worker" or container["args"][:2] == ["serve", "s3://bucket/model"]
-    if "replicas" in values:  # they agree on a digest of the objects
+    if "daemon" in downloading:  # replicas and later pods agree on a digest of the objects
         [lease], [binding] = of_kind(values, "Lease"), of_kind(values, "RoleBinding")
         assert flag(downloading["daemon"], "--commit-lease") == lease["metadata"]["name"]
         assert [subject["name"] for subject in binding["subjects"]] == list(accounts)

@@ -37,9 +37,9 @@ version.
 http://{{ include "elastic-daemon.name" . }}.{{ .Release.Namespace }}.svc:{{ .Values.service.port }}
 {{- end }}
 
-{{/* Not empty if independent pods must agree on the commit of a model from Hugging Face or S3. */}}
+{{/* Not empty if independent pods and their successors must agree on the commit of a model from Hugging Face or S3. */}}
 {{- define "elastic-daemon.sharesCommit" -}}
-{{- if and (not .Values.gpusPerNode) (gt (int .Values.replicas) 1) .Values.model (not (hasPrefix "/" .Values.model)) }}true{{ end }}
+{{- if and (not .Values.gpusPerNode) .Values.model (not (hasPrefix "/" .Values.model)) }}true{{ end }}
 {{- end }}
 
 {{/* Not empty if the chart creates that account. */}}
