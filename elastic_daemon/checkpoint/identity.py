@@ -127,7 +127,7 @@ def describe_mismatch(directory: str, expected: FileIdentities, actual: FileIden
 def describe_changes(directory: str, changes: Sequence[str]) -> str:
     return (
         f"the checkpoint in {directory} differs from the one being served: {list_briefly(changes)}; restore the "
-        "original checkpoint. A restart repairs a downloaded model, but serves any other directory as it is"
+        "original checkpoint. A restart repairs a downloaded model, and serves a directory that was completely replaced"
     )
 
 

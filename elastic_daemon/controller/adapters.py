@@ -34,7 +34,7 @@ class Adapter:
 
 @dataclass(frozen=True)
 class Withheld:
-    """An adapter that the operator has loaded, but that is not served. Without a `reason`, no rank has seen it yet."""
+    """An adapter that the operator has loaded, but that is not served. Without a `reason`, it waits for `admit`."""
 
     adapter: Adapter
     reason: str = ""
@@ -55,6 +55,10 @@ class AdapterCatalog:
     @property
     def digests(self) -> frozenset[str]:
         return frozenset(adapter.digest for adapter in self.adapters)
+
+    @property
+    def waiting(self) -> tuple[Adapter, ...]:
+        return tuple(one.adapter for one in self.withheld if not one.reason)
 
     def find(self, name: str) -> Adapter | None:
         return next((adapter for adapter in self.served if adapter.name == name), None)
@@ -93,6 +97,31 @@ def restore(
         tuple(adapter for adapter in stored.retired if adapter in initial or adapter.config == config),
         tuple(Withheld(adapter) for adapter in kept if adapter not in initial),
     )
+
+
+def list_trials(catalog: AdapterCatalog, weights: str, config: str) -> list[Adapter]:
+    """Return the waiting adapters that a rank with these `weights` must try, because the `config` has changed."""
+    return [adapter for adapter in catalog.waiting if weights.startswith(adapter.weights) and adapter.config != config]
+
+
+def admit(catalog: AdapterCatalog, weights: str, config: str, trials: Mapping[Adapter, str | None]) -> AdapterCatalog:
+    """Serve or withhold the waiting adapters, once the first group has chosen its `weights`.
+
+    A single rank's weights decide nothing, because it may be outvoted. `trials` has a rank's refusal, or None.
+    """
+    for adapter in catalog.waiting if weights else ():
+        if not weights.startswith(adapter.weights):
+            reason: str | None = "it was loaded for other weights"
+        elif adapter.config == config or adapter in trials:
+            reason = trials.get(adapter)
+        else:
+            continue
+        if reason:
+            others = (one for one in catalog.withheld if one.adapter != adapter)
+            catalog = replace(catalog, withheld=(*others, Withheld(adapter, reason)))
+        else:
+            catalog = catalog.change(adapter.name, replace(adapter, config=config))
+    return catalog
 
 
 def expire(

@@ -7,7 +7,7 @@ the agent relays for a worker node's.
 import asyncio
 import contextlib
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, assert_never
@@ -15,6 +15,7 @@ from typing import Final, Protocol, assert_never
 import structlog
 
 from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread, run_with_restart
+from elastic_daemon.controller.experts.weights import list_shards
 from elastic_daemon.controller.protocol import Identity, LinksProbed, NetworkChanged, WeightFile
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
 from elastic_daemon.node.adapter_files import AdapterFiles
@@ -30,6 +31,7 @@ from elastic_daemon.node.ranks import RankProcesses
 from elastic_daemon.node.runtime.directory import RuntimePaths
 from elastic_daemon.node.runtime.fence_word import FenceWord
 from elastic_daemon.node.runtime.rank_files import remove_heartbeat_pages, try_unlink
+from elastic_daemon.node.served_weights import ShardRecord
 from elastic_daemon.node.watchdog.gpus import VISIBLE_DEVICES_ENV, GpuAllowList, create_simulated_gpus, query_gpus
 from elastic_daemon.node.watchdog.handler import GpuRecords, WatchdogHandler, WatchedRanks
 from elastic_daemon.node.watchdog.process import WatchdogProcess
@@ -61,6 +63,7 @@ class NodeConfig:
     watchdog_options: tuple[str, ...]
     runs_ranks: bool = True  # False for a head whose ranks all run on other nodes
     head_host: str | None = None  # as in --hosts-listen, if ranks connect between nodes; "" until an agent has found it
+    state_dir: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -119,6 +122,7 @@ class Node:
         self._hasher = WeightHasher(None if snapshot is None else snapshot.weight_digests)
         self._request: Configure | None = None
         self.model: ModelInfo | None = None
+        self._record: ShardRecord | None = None
         self.network: NetworkMonitor | None = None
         self._nccl_interfaces: dict[Identity, Interface | None] = {}  # with which each rank was started
         if config.head_host is not None:
@@ -153,18 +157,29 @@ class Node:
 
     async def configure(self, request: Configure) -> ModelInfo:
         """Have vLLM validate the flags and the model. Raise ElasticError."""
-        model = await self.zygote.call(request, ModelInfo)
+        model = await self.zygote.call(replace(request, state_dir=str(self._config.state_dir or "")), ModelInfo)
         if not (await self.zygote.call(CheckAccess(str(self._runtime.stable_path)), AccessResult)).accessible:
             self._runtime.use_plain_path()
-        self._request, self.model = request, model
+        self._set_model(request, model)
         return model
 
     async def restore(self, request: Configure, timeout_s: float) -> tuple[ModelInfo, tuple[ChildInfo, ...]]:
         """Return the model that the previous supervisor configured with `request`, and the zygote's children."""
         listing = await self.zygote.list_children(timeout_s)
         assert listing.model_info is not None, "a snapshot exists only after the model is configured"
-        self._request, self.model = request, listing.model_info
+        self._set_model(request, listing.model_info)
         return listing.model_info, listing.children
+
+    def _set_model(self, request: Configure, model: ModelInfo) -> None:
+        if self._record is not None:
+            self._record.close()
+        self._request, self.model, self._record = request, model, None
+        if self._config.state_dir is not None and model.location:
+            self._record = ShardRecord(self._config.state_dir, model.location, model.last_served)
+
+    def _record_shards(self, shards: dict[str, str]) -> None:
+        if shards and self.model is not None and self._record is not None:
+            self._tasks.spawn(self._record.store(shards))
 
     async def size_kv_pool(self, ranks: int, off_reason: str = "") -> None:
         """Size the pool by this node's memory, for the most `ranks` that it may ever run. Raise ConfigError."""
@@ -245,6 +260,9 @@ class Node:
                 self.rank_gpus[command.rank, command.incarnation] = command.gpus
                 self._tasks.spawn(self._start_rank(command))
                 self._tasks.spawn(self._hash_weights(command.weights))
+                self._record_shards(list_shards(command.weights))  # if this node has joined after the first group
+            case m.RecordShards(shards):
+                self._record_shards(shards)
             case m.KillRank(rank, incarnation, dump_stacks):
                 self.ranks.kill((rank, incarnation), dump_stacks)
             case m.WatchLifeline(rank, incarnation, lifeline):
@@ -279,6 +297,7 @@ class Node:
         await self.ranks.wait_for_predecessor(command.rank)
         try:
             await self._adapters.wait_until_complete()
+            await self.kv_pool.make_room()
             pids = await self.ranks.fork(
                 self.kv_pool.assign(self._make_fork_request(command, self._bind_network(identity)))
             )

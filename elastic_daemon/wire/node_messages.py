@@ -76,6 +76,13 @@ class PrefetchCheckpoint:
 
 
 @dataclass(frozen=True)
+class RecordShards:
+    """The group serves these `shards`, which are digests by file name. The next start compares its own with them."""
+
+    shards: dict[str, str]
+
+
+@dataclass(frozen=True)
 class KnownCopies:
     """The node's host copies that the controller relies on, as (layer, expert), sent after any change. The `needed`
     ones are evicted last. The `redundant` ones have several replicas. The `obsolete` ones are deleted at once, because
@@ -134,7 +141,7 @@ class PeerAddresses:
 
 NodeCommand = (
     StartRank | KillRank | WatchLifeline | FenceEpoch | ReleaseGpu | PrefetchCheckpoint | KnownCopies
-    | AdapterFileCommand | ProbePeers | PeerAddresses
+    | AdapterFileCommand | ProbePeers | PeerAddresses | RecordShards
 )  # fmt: skip
 
 

@@ -19,6 +19,7 @@ class Configure:
     `kv_pool` asks for the KV pool, with `kv_pool_bytes` per rank (0: each node chooses). `integrity_checks` applies
     to all ranks, because they run the checks in the same steps. With `runtime_lora`, adapters can be loaded later.
     `content` is `ModelInfo.content` of another node, in case the head has no weights and so knows only their listing.
+    Each node sets its own `state_dir`.
     """
 
     arguments: tuple[str, ...]
@@ -36,6 +37,7 @@ class Configure:
     integrity_checks: bool = False
     runtime_lora: bool = False
     content: str = field(default="", compare=False)
+    state_dir: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)
@@ -165,7 +167,8 @@ class ModelInfo:
     over all its shards, and `kv_cache_bytes` in total; both are 0 if unknown. `kv_offload_bytes` is a rank's
     `--kv-offloading-size`, which its segment of the pool also provides. `content` is the commit of a model in S3
     if this node has its weights, and `warning` says why the store's version is not served. `vllm_version` is the one
-    that ranks and front end run. `adapters` are those of `--lora-modules`.
+    that ranks and front end run. `adapters` are those of `--lora-modules`. `location` is the directory or S3
+    prefix, whose files can be replaced one at a time, and `last_served` has the shards that were last served from it.
     """
 
     model: str
@@ -187,6 +190,8 @@ class ModelInfo:
     warning: str = field(default="", compare=False)
     vllm_version: str = field(default="", compare=False)
     adapters: tuple[Adapter, ...] = field(default=(), compare=False)
+    location: str = field(default="", compare=False)
+    last_served: dict[str, str] = field(default_factory=dict, compare=False, repr=False)
 
 
 @dataclass(frozen=True)

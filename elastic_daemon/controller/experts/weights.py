@@ -9,6 +9,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
+from elastic_daemon.checkpoint.versions import VersionCheck
 from elastic_daemon.controller.protocol import DRAFT_PREFIX, WeightFile
 
 WeightFiles = tuple[WeightFile, ...]
@@ -20,6 +21,11 @@ def digest_files(files: Iterable[WeightFile]) -> str:
     for file in sorted(files, key=lambda file: (file.name.startswith(DRAFT_PREFIX), file.name)):
         models.setdefault(file.name.startswith(DRAFT_PREFIX), []).append(f"{file.name} {file.digest}")
     return " ".join(hashlib.sha256(repr(lines).encode()).hexdigest()[:32] for lines in models.values())
+
+
+def list_shards(files: Iterable[WeightFile]) -> dict[str, str]:
+    """Return the digests of the target model's files."""
+    return {file.name: file.digest for file in files if not file.name.startswith(DRAFT_PREFIX)}
 
 
 def pack_tensors(digests: Mapping[str, str]) -> bytes:
@@ -48,6 +54,8 @@ class ServedWeights:
     def __init__(self) -> None:
         self.digest = ""
         self.files: WeightFiles = ()
+        self.version_check = VersionCheck()
+        self.refusal: str | None = None  # why the first group must not form
         self._candidates: dict[int, WeightFiles] = {}  # by rank, before the first group
 
     @property
@@ -71,14 +79,20 @@ class ServedWeights:
     def elect(self, nodes: Mapping[int, str]) -> dict[int, str]:
         """Fix the weights, given the node of each rank of the first group. Return why any of these must stay out.
 
-        A node has one copy, and so one vote. The head node, whose name is empty, wins a tie.
+        A node has one copy, and so one vote. In a tie, a copy that passes `version_check` wins, and then that of the
+        head node, whose name is empty. A winner that does not pass sets `refusal`, and fixes nothing.
         """
         if self.digest:
             return {}
         candidates, self._candidates = {rank: self._candidates.get(rank, ()) for rank in nodes}, {}
         digests = {rank: digest_files(files) for rank, files in candidates.items()}
         votes = Counter(digest for digest, _ in {(digests[rank], node) for rank, node in nodes.items()})
-        winner = min(nodes, key=lambda rank: (-votes[digests[rank]], nodes[rank], rank))
+        copies = {digests[rank]: files for rank, files in candidates.items()}
+        refusals = {digest: self.version_check.find_refusal(list_shards(files)) for digest, files in copies.items()}
+        winner = min(nodes, key=lambda rank: (-votes[digests[rank]], bool(refusals[digests[rank]]), nodes[rank], rank))
+        self.refusal = refusals[digests[winner]]
+        if self.refusal:
+            return {}
         self.digest, self.files = digests[winner], candidates[winner]
         reference = f"those on {_name(nodes[winner])}"
         return {

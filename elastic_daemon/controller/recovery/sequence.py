@@ -111,6 +111,8 @@ class RecoveryCoordinator:
             if differences := core.weights.elect({r.rank: capacity.gpus.rank_node(r.rank) for r in standby}):
                 self._exclude_for_weights(differences)
                 return self.form_initial_group()
+            if core.weights.refusal:  # a later try succeeds once the copy is complete
+                return self._shutdown.exit(EXIT_START_FAILED, core.weights.refusal)
             core.deadlines.disarm(Deadline.START)
             if not capacity.may_restore:  # from now on, only an operator starts ranks
                 core.deadlines.clear(Deadline.RANK_RESTART)

@@ -39,9 +39,11 @@ class ActionExecutor:
             self.links.verdicts.on_rank_exit(event.incarnation, controller.capacity.gpus.assigned(event.rank))
 
     def execute(self, actions: tuple[p.Action, ...]) -> None:
+        controller = self.controller
+        self.links.nodes.record_weights(controller.core.weights.files)
+        self.links.adapters.admit_waiting(controller.core.weights.target_digest)
         for action in actions:
             self._execute(action)
-        controller = self.controller
         state = choose_gate_state(
             has_served=controller.reporter.has_served,
             stopping=controller.stop_requested or self.links.loop.exit.done(),

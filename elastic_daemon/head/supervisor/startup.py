@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
+from elastic_daemon.checkpoint.versions import VersionCheck
 from elastic_daemon.cluster.head_monitor import SLOW_SEARCH_INTERVAL_S
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
@@ -28,7 +29,7 @@ from elastic_daemon.head.supervisor.state.snapshot import SupervisorSnapshot
 from elastic_daemon.settings.early_flags import peek_flag
 from elastic_daemon.wire.master_messages import UsePlainPath
 from elastic_daemon.wire.rank_messages import Rendezvous
-from elastic_daemon.wire.zygote_messages import ChildInfo
+from elastic_daemon.wire.zygote_messages import ChildInfo, ModelInfo
 
 
 @dataclass(frozen=True)
@@ -94,7 +95,15 @@ class Startup:
         policy = update_policy(config.policy, settings)  # a reload may have happened during startup
         gpus = head_node.make_gpu_pool(links.head_node, links.roster, settings, model, self.persistence.barred)
         policy = replace(policy, kv_pool=bool(pool_bytes or workers_have_pool))
-        return Controller(policy, time.monotonic(), gpus, time.time() - time.monotonic())
+        controller = Controller(policy, time.monotonic(), gpus)
+        controller.core.weights.version_check = self._make_version_check(model)
+        return controller
+
+    def _make_version_check(self, model: ModelInfo) -> VersionCheck:
+        workers = (node.model for node in self.links.roster.workers if node.model is not None)
+        served = tuple(one.last_served for one in (model, *workers))
+        revision = peek_flag(self.links.get_settings().vllm_flags, "--revision") or ""
+        return VersionCheck(model.location, served, revision, model.commit, model.warning)
 
     # The first supervisor
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, is_dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from elastic_daemon import patches
@@ -21,6 +22,7 @@ from elastic_daemon.checkpoint.identity import (
 from elastic_daemon.node.network import warn_if_fabrics_unused, warn_if_nvls_enabled
 from elastic_daemon.node.processes.installed_code import NCCL_PACKAGES
 from elastic_daemon.node.processes.rank_code import compute_rank_code_digest
+from elastic_daemon.node.served_weights import load_shards
 from elastic_daemon.node.zygote.imports import has_cuda, require_cuda_uninitialized
 from elastic_daemon.vllm_compat import devices
 from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import AuxiliaryFiles, retry_until_readable
@@ -113,7 +115,7 @@ def configure_model(
             warn_if_nvls_enabled()
         if not request.single_node:
             warn_if_fabrics_unused()
-    return model, _describe(model, s3_cache, kv_pool_info)
+    return model, _describe(model, s3_cache, kv_pool_info, request.state_dir)
 
 
 def identify_model(config: Any, directory: str, aux_digests: Mapping[str, str]) -> ModelIdentity:
@@ -174,13 +176,15 @@ def _configure_kv_pool(model: ConfiguredModel) -> dict[str, Any]:
     }
 
 
-def _describe(model: ConfiguredModel, s3_cache: S3Cache, kv_pool_info: dict[str, Any]) -> ModelInfo:
+def _describe(model: ConfiguredModel, s3_cache: S3Cache, kv_pool_info: dict[str, Any], state_dir: str) -> ModelInfo:
     from elastic_daemon.vllm_compat.config.rank import get_required_config
     from elastic_daemon.vllm_compat.imports.gpuless import is_gpuless
     from elastic_daemon.vllm_compat.lora import list_initial_adapters
     from elastic_daemon.vllm_compat.versions import get_vllm_version
 
-    deployment = model.deployment
+    deployment, location = model.deployment, ""  # a commit on the Hub changes all files at once
+    if model.checkpoint is not None:
+        location = deployment.args.model.rstrip("/") if s3_cache.commit else model.checkpoint.directory
     return ModelInfo(
         deployment.model,
         deployment.experts,
@@ -203,6 +207,8 @@ def _describe(model: ConfiguredModel, s3_cache: S3Cache, kv_pool_info: dict[str,
         warning="; ".join(s3_cache.warnings),
         vllm_version=get_vllm_version(),
         adapters=list_initial_adapters(deployment.args, deployment.adapters),
+        location=location,
+        last_served=load_shards(Path(state_dir), location) if state_dir and location else {},
     )
 
 

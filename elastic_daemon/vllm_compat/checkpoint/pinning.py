@@ -21,6 +21,7 @@ from elastic_daemon.checkpoint.identity import (
     identify_files,
     matches_any,
 )
+from elastic_daemon.checkpoint.versions import is_weights_revision
 from elastic_daemon.errors import ConfigError, StartError
 
 
@@ -80,6 +81,8 @@ def identify_from_args(arguments: Sequence[str]) -> CheckpointIdentity | None:
 
 def check_revision(args: Namespace) -> None:
     """Raise ConfigError if `--revision` names another version than a local directory has. vLLM would ignore it."""
+    if is_weights_revision(args.revision) and os.path.isdir(args.model):
+        args.revision = None  # the controller checks it, once the ranks have read the weights
     if args.revision not in (None, "", "main") and os.path.isdir(args.model):
         directory = Path(args.model).resolve()
         ref = directory.parent.parent / "refs" / args.revision  # in the Hugging Face cache

@@ -39,6 +39,8 @@ import vLLM, and only a rank has the weights. Paths are below `elastic_daemon/`.
    - The KV cache is large enough: `rank/process.py`.
    - A step runs, and an expert survives a move and a reload: `rank/experts/verify.py`, `rank/experts/slots.py`.
 
+Before the first group forms, the controller ends a start with a partly replaced checkpoint: `checkpoint/versions.py`.
+
 A LoRA adapter that is loaded later passes its checks of stages 3 and 6, through `head/supervisor/adapters/`.
 """
 

@@ -4,7 +4,16 @@ import random
 
 import pytest
 
-from elastic_daemon.controller.adapters import DELETED_AFTER_S, Adapter, AdapterCatalog, Withheld, expire, restore
+from elastic_daemon.controller.adapters import (
+    DELETED_AFTER_S,
+    Adapter,
+    AdapterCatalog,
+    Withheld,
+    admit,
+    expire,
+    list_trials,
+    restore,
+)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -52,3 +61,15 @@ def test_changes_outlast_a_restart_unless_the_flag_has_changed_for_that_name():
     catalog = restore(stored.without({"loaded"}, "a reason of the last run"), earlier, [*earlier[:3], *edits], "c")
     assert catalog.served == (earlier[0], *edits)
     assert catalog.withheld == (Withheld(loaded["replaced"]), Withheld(loaded["new"]))
+
+
+def test_stored_adapters_wait_for_the_vote_and_for_a_trial_of_a_new_config():
+    same, moved = Adapter("a", "/a", "1", "good", "now"), Adapter("b", "/b", "2", "good", "before")
+    catalog = AdapterCatalog(withheld=(Withheld(same), Withheld(moved)))
+    assert list_trials(catalog, "good", "now") == [moved] and not list_trials(catalog, "bad", "now")
+    assert admit(catalog, "", "now", {moved: None}) == catalog
+    assert admit(catalog, "good", "now", {}) == AdapterCatalog((same,), (), (Withheld(moved),))
+    assert admit(catalog, "good", "now", {moved: "why"}) == AdapterCatalog((same,), (), (Withheld(moved, "why"),))
+    assert [one.config for one in admit(catalog, "good", "now", {moved: None}).served] == ["now", "now"]
+    other = admit(catalog, "bad", "now", {moved: None})
+    assert not other.served and not other.waiting and len(other.withheld) == 2

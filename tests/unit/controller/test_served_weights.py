@@ -1,9 +1,11 @@
 """No rank serves weights that differ from those of its peers."""
 
+import re
 from dataclasses import replace
 
 import pytest
 
+from elastic_daemon.checkpoint.versions import VersionCheck
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.experts.weights import ServedWeights, pack_tensors
 from elastic_daemon.controller.placement import initial
@@ -74,3 +76,60 @@ def test_restarted_rank_stays_out_until_its_file_is_restored(lost):
     shell.send(p.Tick(), after=60.0)
     assert not killed(ready(shell, 1, GOOD))
     assert shell.snapshot.weights == of(p.Publish, shell.actions)[-1].membership.weights
+
+
+OLD, MIXED, NEW = {"1": "a", "2": "b"}, {"1": "A", "2": "b"}, {"1": "A", "2": "B"}
+
+
+def as_files(shards):
+    return tuple(p.WeightFile(name, digest, b"") for name, digest in shards.items())
+
+
+@pytest.mark.parametrize(
+    ("served", "shards", "is_refused"),
+    [
+        ([OLD], OLD, False),
+        ([OLD], NEW, False),
+        ([OLD], MIXED, True),
+        ([OLD], {"1": "a"}, True),
+        ([OLD], OLD | {"3": "c"}, True),
+        ([OLD], {"x": "a", "y": "b"}, False),  # renamed
+        ([OLD], {"x": "a", "y": "B"}, True),
+        ([{"1": "a"}], {"1": "A"}, False),
+        ([{}], MIXED, False),
+        ([{}, OLD], MIXED, True),  # a new head, and a worker node that remembers
+        ([OLD, MIXED], MIXED, False),  # accepted while the first node was away
+        ([OLD], {}, False),  # dummy weights
+    ],
+)
+def test_only_a_partly_replaced_checkpoint_is_refused(served, shards, is_refused):
+    assert bool(VersionCheck("/m", tuple(served)).find_refusal(shards)) is is_refused
+
+
+@pytest.mark.parametrize(("location", "commit"), [("/m", ""), ("s3://bucket/m", "ab" * 20)])
+def test_the_advised_revision_accepts_the_weights(location, commit):
+    check = VersionCheck(location, (OLD,), commit=commit)
+    [revision] = re.findall(rf"serve {location} --revision ([\w-]+)", check.find_refusal(MIXED))
+    accepting = replace(check, revision=revision)
+    assert accepting.find_refusal(MIXED) is None
+    assert commit or all(map(accepting.find_refusal, (OLD, NEW, {"1": "a", "2": "B"})))
+
+
+def test_a_mixture_forms_no_group_and_is_not_recorded():
+    shell = Shell()
+    weights = shell.controller.core.weights
+    weights.version_check = VersionCheck("/m", (OLD,))
+    shell.send(p.FrontendReady())
+    for rank in range(4):
+        ready(shell, rank, as_files(MIXED))
+    [end] = of(p.Exit, shell.actions)
+    assert end.code == 3 and not of(p.Regroup, shell.actions) and not weights.files and not weights.digest
+
+
+@pytest.mark.parametrize("workers", ["a", "ab"])
+def test_a_mixture_on_the_head_node_alone_is_outvoted(workers):
+    weights = ServedWeights()
+    weights.version_check = VersionCheck("/m", (OLD,))
+    for rank, node in (nodes := dict(enumerate(["", *workers]))).items():
+        weights.check(rank, as_files(OLD if node else MIXED), node)
+    assert list(weights.elect(nodes)) == [0] and not weights.refusal

@@ -67,6 +67,8 @@ def test_a_directory_refuses_a_revision_that_it_is_not(tmp_path):
         check_revision(Namespace(model=str(snapshot), revision=revision))
     with pytest.raises(ConfigError, match="v2"):
         check_revision(Namespace(model=str(snapshot), revision="v2"))
+    check_revision(args := Namespace(model=str(snapshot), revision="weights-0123456789ab"))
+    assert args.revision is None
 
 
 def test_retargeted_symlink_does_not_affect_the_pinned_directory(tmp_path: Path, model: Path) -> None:

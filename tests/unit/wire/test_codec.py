@@ -139,6 +139,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         n.ProbePeers(1, {"c": ("10.0.0.3", 4000)}),
         n.PeerAddresses(("10.0.0.3",)),
         n.ReleaseGpu("GPU-1"),
+        n.RecordShards({"model.safetensors": "ab"}),
         a.JoinAccepted(),
         n.KeepAdapterFiles("1f", frozenset({"ab"})),
         n.ReadAdapterFile("1f", "ab", 0),

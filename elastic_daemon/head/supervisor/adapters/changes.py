@@ -16,7 +16,15 @@ import msgspec
 from elastic_daemon.checkpoint.identity import list_briefly
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.adapters import MAX_CATALOG_BYTES, Adapter, AdapterCatalog, Withheld, expire, restore
+from elastic_daemon.controller.adapters import (
+    MAX_CATALOG_BYTES,
+    Adapter,
+    AdapterCatalog,
+    admit,
+    expire,
+    list_trials,
+    restore,
+)
 from elastic_daemon.controller.capacity.gpu_pool import HEAD_NODE
 from elastic_daemon.controller.experts.weights import digest_files
 from elastic_daemon.controller.nodes.head_failover import Adoption
@@ -70,6 +78,7 @@ class AdapterChanges:
         self._reader: AdapterReader | None = None
         self._lock = asyncio.Lock()
         self._staged: set[str] = set()
+        self._trials: dict[Adapter, str | None] = {}
         self._last_used: dict[str, float] = {}
         self._completing: dict[str, asyncio.Task[None]] = {}  # by node
 
@@ -102,8 +111,7 @@ class AdapterChanges:
     def _get_digests(self) -> frozenset[str]:
         """Every zygote has the adapters of `--lora-modules` in memory."""
         catalog = self._catalog
-        waiting = (one.adapter for one in catalog.withheld if not one.reason)
-        loaded = {adapter.digest for adapter in (*catalog.served, *catalog.retired, *waiting) if adapter.weights}
+        loaded = {one.digest for one in (*catalog.served, *catalog.retired, *catalog.waiting) if one.weights}
         unloaded = self._last_used.keys() - self._initial.digests - catalog.digests
         return frozenset(loaded | self._staged | unloaded)
 
@@ -187,17 +195,20 @@ class AdapterChanges:
     async def _save(self, catalog: AdapterCatalog) -> None:
         await self._store.save(StoredAdapters(catalog, self._initial.served, self._get_term()))
 
-    async def _publish(self, catalog: AdapterCatalog) -> None:
+    def _set_catalog(self, catalog: AdapterCatalog) -> None:
         for one in {*catalog.withheld} - {*self._catalog.withheld}:
             if one.reason:
                 fields = {"adapter": one.adapter.name, "path": one.adapter.path, "reason": one.reason}
                 self._events.record("adapter_lost", fields)
         self.saved = catalog
         self.save_snapshot()
+
+    async def _publish(self, catalog: AdapterCatalog) -> None:
+        self._set_catalog(catalog)
         # Each reply shows that an agent has the snapshot. A node that does not reply is about to be lost.
         await asyncio.gather(*map(self.copies.list_files, self._serving_nodes[1:]), return_exceptions=True)
         applied = asyncio.Event()
-        self._frontend.apply_adapters(catalog)
+        self._frontend.apply_adapters(self._catalog)  # which `admit_waiting` may have changed meanwhile
         self._frontend.call_when_applied(applied.set)
         await applied.wait()
 
@@ -224,30 +235,28 @@ class AdapterChanges:
         self._events.record("adapters_restored", {"adapters": sorted(names)})
 
     def _on_rank_ready(self, ready: p.RankReady) -> None:
-        """No group forms until a rank has seen the stored adapters, so their requests get no 404 meanwhile."""
+        """A rank joins only after the trials, so `admit_waiting` can decide before the first request arrives."""
 
-        async def check_adapters() -> None:
+        async def try_adapters() -> None:
             async with self._lock:
-                catalog = self._catalog
-                for adapter in [one.adapter for one in catalog.withheld if not one.reason]:
-                    if reason := await self._find_refusal(adapter, ready):
-                        others = (one for one in catalog.withheld if one.adapter != adapter)
-                        catalog = replace(catalog, withheld=(*others, Withheld(adapter, reason)))
-                    else:
-                        catalog = catalog.change(adapter.name, replace(adapter, config=self._config))
-                if catalog != self._catalog:
-                    await self._publish(catalog)
+                for adapter in list_trials(self._catalog, digest_files(ready.weights), self._config):
+                    if adapter not in self._trials:
+                        self._trials[adapter] = await self._find_refusal(adapter, ready)
             self._dispatch_ready(ready)
 
-        if all(one.reason for one in self._catalog.withheld):
+        if self.saved is None or not self.saved.waiting:
             return self._dispatch_ready(ready)
-        self._tasks.spawn(check_adapters())
+        self._tasks.spawn(try_adapters())
+
+    def admit_waiting(self, weights: str) -> None:
+        """Call this before the front end learns of a group. A successor that misses the result decides the same."""
+        if self.saved is None or not self.saved.waiting:
+            return
+        if (catalog := admit(self.saved, weights, self._config, self._trials)) != self.saved:
+            self._set_catalog(catalog)
+            self._frontend.apply_adapters(catalog)
 
     async def _find_refusal(self, adapter: Adapter, ready: p.RankReady) -> str | None:
-        if not digest_files(ready.weights).startswith(adapter.weights):
-            return "it was loaded for other weights"
-        if adapter.config == self._config:
-            return None
         with contextlib.suppress(ControlClosed, TimeoutError, RuntimeError, KeyError):
             reasons = await self._ranks.call([(ready.rank, ready.incarnation)], "check_adapter", adapter.digest)
             return cast(str | None, reasons[ready.rank])

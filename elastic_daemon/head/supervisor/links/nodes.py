@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity.gpu_pool import gpu_node, gpu_uuid, node_of
+from elastic_daemon.controller.experts.weights import WeightFiles, list_shards
 from elastic_daemon.controller.nodes.roster import Roster
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.wire import node_messages as m
@@ -26,6 +27,7 @@ class NodeLinks:
         self._roster = roster
         self._dispatch = dispatch
         self._links: dict[str, NodeLink] = {}
+        self._has_recorded = False
 
     def add(self, node: str, link: NodeLink) -> None:
         self._links[node] = link
@@ -49,6 +51,12 @@ class NodeLinks:
     def broadcast(self, command: m.NodeCommand) -> None:
         for link in self._links.values():
             link.send(command)
+
+    def record_weights(self, served: WeightFiles) -> None:
+        """Every node keeps a record, because the next head may be another machine. `served` is empty until known."""
+        if served and not self._has_recorded:
+            self._has_recorded = True
+            self.broadcast(m.RecordShards(list_shards(served)))
 
     def start_rank(self, action: p.StartRank, settings: Settings) -> None:
         node, identity = node_of(action.gpus), (action.rank, action.incarnation)

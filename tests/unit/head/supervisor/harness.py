@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.experts.weights import ServedWeights
 from elastic_daemon.head.master.process import SupervisorResources
 from elastic_daemon.head.supervisor.actions import ActionExecutor
 from elastic_daemon.head.supervisor.process import Supervisor
@@ -73,6 +74,7 @@ def start_recording(supervisor: Supervisor, on_event=None) -> list[p.Event]:
     controller.health_snapshot.return_value = controller.next_deadline.return_value = None
     controller.set_policy.return_value = ()
     controller.core.policy.min_ranks, controller.capacity.gpus.barred = 1, {}
+    controller.core.weights = ServedWeights()
     start_with(supervisor, controller)
     return events
 
