@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import dataclasses
 import os
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -205,3 +206,32 @@ def test_only_gpus_used_by_other_programs_are_unfit(tmp_path: Path) -> None:
         assert output.count(": pid 999") == 1
         sim.heal(3)
         harness.until_fit(gpus[3])
+
+
+def test_hook_gets_only_resets_of_own_gpus_while_automation_is_on(socket_dir: Path) -> None:
+    path = socket_dir / "hook.sock"
+    with (
+        socket.create_server(str(path), family=socket.AF_UNIX) as hook,
+        run_harness(socket_dir, "--repair-socket", str(path), allowed=GpuAllowList("0,1,2")) as harness,
+    ):
+        sim, (own, lost, healthy, foreign) = harness.watchdog.sim, harness.watchdog.gpus
+        harness.supervisor.automation = False
+        harness.until_fit(own)
+        harness.watchdog.until_listening()
+        for gpu in (foreign, own):  # the older fault would be served first
+            sim.xid(gpu, 95)
+            until(lambda gpu=gpu: harness.watchdog.gpu(gpu)["let_go"], "a closed GPU", 30, harness.explain)
+        sim.lose(lost)
+        until(lambda: harness.seen()[lost].needs_reboot, "the need for a reboot", 30, harness.explain)
+        assert not harness.seen()[own].needs_reboot and not harness.seen()[healthy].needs_reboot
+        hook.settimeout(2)
+        with pytest.raises(TimeoutError):
+            hook.accept()
+
+        harness.supervisor.automation = True
+        hook.settimeout(30)
+        with hook.accept()[0] as connection, connection.makefile() as request:
+            assert request.readline() == f"reset {own}\n"
+            connection.sendall(b"the reset could not be done\n")
+        until(lambda: "could not be done" in harness.seen()[own].reason, "the failed reset", 30, harness.explain)
+        assert not harness.seen()[own].fit
