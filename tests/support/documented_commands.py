@@ -180,6 +180,7 @@ RUN_BY_OTHER_TESTS = (
 NOT_RUN = (
     (r"make (setup|quick|check|format|test(?!-kubernetes)|serve|drill|chaos)\b", "a rebuild of this test's own .venv"),
     (r"systemctl (daemon-reload|enable|start|stop|status|reload|restart|kill|reset-failed|edit)\b", "systemd as PID 1"),
+    (r"echo GPUS=all >/etc/", "root, to write the settings of a system service"),
     (r"journalctl ", "the journal, and a service that logs to it"),
     (r"systemd-(sysusers|tmpfiles) ", "root, to create a system user and directories"),
     (r"\.venv/bin/python -m pip install --no-deps -r requirements/nixl\.txt", "a 59 MB download"),
