@@ -184,7 +184,8 @@ class AgentLinks:
         self._links.add(hello.host, NodeLink(peer.send, (hello.store_host, hello.store_port)))
         if self._shutdown_deadline is not None:
             peer.send(m.ShutdownStarted(self._shutdown_deadline - now))
-        state = m.STATE_DECODER.decode(hello.state.encode()).received(now) if hello.state else None
+        state = m.STATE_DECODER.decode(hello.state.encode()) if hello.state else None
+        state = None if state is None else state.received(now)
         ranks = {(rank.rank, rank.incarnation): rank.pids for rank in hello.ranks}
         self._admission.on_connect(
             r.Application(hello.host, hello.gpus, hello.life, ranks, state, hello.is_cut_off, hello.rank_limit), now
