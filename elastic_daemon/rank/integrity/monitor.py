@@ -169,8 +169,8 @@ class IntegrityMonitor(NullIntegrityMonitor):
         period_s, seconds = max(report.period_s for report in passes), max(report.seconds for report in passes)
         self._num_unconfirmed, self._last_good_at = 0, time.monotonic() - period_s  # when the pass began
         audits, step = tuple(report.audit for report in passes), min(report.step for report in passes)
-        checked = serial, period_s, seconds, audits, step, time.monotonic()
-        self._send(p.RankChecked(*self._identity, self._epoch, *checked))
+        now = time.monotonic()
+        self._send(p.RankChecked(*self._identity, self._epoch, serial, period_s, seconds, audits, step, now))
 
     def on_weights_changed(self) -> None:
         """Confirm what a move or a host copy has found in this process, after that has ended the epoch.
