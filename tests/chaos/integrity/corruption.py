@@ -10,8 +10,8 @@ from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
 FINDING = "corruption_detected"
 
 
-def corruptible_cluster(directory: Path, *flags: str) -> Cluster:
-    return Cluster(directory / "run", "--restore", "auto", *flags, env=fault_environment(directory))
+def corruptible_cluster(directory: Path, *flags: str, **env: str) -> Cluster:
+    return Cluster(directory / "run", "--restore", "auto", *flags, env=fault_environment(directory) | env, warm=not env)
 
 
 def corrupt(cluster: Cluster, rank: int, corruption: Corruption, shard: int = 0) -> Injection:

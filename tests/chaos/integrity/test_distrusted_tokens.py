@@ -4,6 +4,8 @@ import asyncio
 import json
 import os
 import signal
+import time
+from datetime import datetime
 
 import httpx
 import pytest
@@ -12,6 +14,7 @@ from bench.lib.gateway import write_key
 from elastic_daemon.wire.corruption_fault import Corruption
 from tests.chaos.integrity.corruption import corrupt, corruptible_cluster, wait_for_finding
 from tests.e2e.cluster import PROMPTS, Trigger, expected_streams, run_streams, stream
+from tests.support.clock import prepare_step
 from tests.support.gateway import KEY, Gateway
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -19,8 +22,8 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 TOKENS = 200
 
 
-@pytest.mark.parametrize("api_servers", ["1", pytest.param("2", marks=pytest.mark.newer_vllm)])
-def test_unsent_answers_are_generated_again_and_wrong_streams_end_with_an_error(socket_dir, api_servers):
+@pytest.mark.parametrize(("api_servers", "step_s"), [("1", -600), pytest.param("2", 0, marks=pytest.mark.newer_vllm)])
+def test_unsent_answers_are_generated_again_and_wrong_streams_end_with_an_error(socket_dir, api_servers, step_s):
     prompts, expected = PROMPTS[:4], expected_streams(PROMPTS[:4], TOKENS)
 
     async def complete(client, prompt):
@@ -42,9 +45,12 @@ def test_unsent_answers_are_generated_again_and_wrong_streams_end_with_an_error(
             return await answers, streams
 
     flags = "--data-parallel-size", "2", "--survive-losses", "1", "--api-server-count", api_servers
-    with corruptible_cluster(socket_dir, *flags) as cluster:
+    env = prepare_step(socket_dir / "step", step_s) if step_s else {}
+    with corruptible_cluster(socket_dir, *flags, **env) as cluster:
+        (socket_dir / "step").touch()
         answers, streams = asyncio.run(run())
-        wait_for_finding(cluster, 1)
+        finding = wait_for_finding(cluster, 1)
+    assert datetime.fromisoformat(finding["last_good_at"]).timestamp() <= finding["time"] <= time.time() + step_s
     assert [answer["choices"][0]["text"] for answer in answers] == [one.text for one in expected]
     assert {answer["usage"]["completion_tokens"] for answer in answers} == {TOKENS}
     assert any(seen.error for seen in streams)
