@@ -16,7 +16,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from elastic_daemon.cluster.ray.discovery import ANY_CPU, count_free_units
 
 START_TIMEOUT_S: Final = 30.0
-"""How long a holder may take to start. It waits in vain if another job has taken its GPU first."""
+"""How long a holder may take to start. It times out if another job has taken its GPU first."""
 
 CHECK_INTERVAL_S: Final = 1.0
 
