@@ -62,6 +62,7 @@ class HealthView:
     warnings: tuple[str, ...] = ()  # how the served model or adapters differ from what the operator may expect
     relayed: int = 0  # the part of `in_flight` that gateways would save
     last_exit: Mapping[str, Any] | None = None  # of the previous daemon
+    host_name: str = "localhost"  # of the head node, for readers on other machines
 
     @property
     def _snapshot(self) -> HealthSnapshot:
@@ -108,7 +109,7 @@ class HealthView:
             "capacity": {node or "localhost": ranks for node, ranks in snapshot.capacity.items()},
             "gpus_out": dict(snapshot.gpus_out),
             "gpus_suspect": dict(snapshot.gpus_suspect),
-            "needs_reboot": {node or "localhost": reason for node, reason in snapshot.needs_reboot.items()},
+            "needs_reboot": {node or self.host_name: reason for node, reason in snapshot.needs_reboot.items()},
             "autoscale": asdict(snapshot.autoscale) if snapshot.autoscale else None,
             "watchdog": asdict(self.watchdog),
             **{key: self._report_json(key) for key in ("last_recovery", "last_shrink", "last_grow")},

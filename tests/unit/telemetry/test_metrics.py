@@ -95,6 +95,12 @@ def test_scale_downs_are_counted_apart_from_losses() -> None:
     assert render_metrics(plane.metrics)["elastic_recovery_seconds_count", "shrink,total"] == 2
 
 
+def test_head_that_needs_a_reboot_is_named_by_its_host_name() -> None:
+    plane = FakeControlPlane()
+    plane.dispatch(GpusSeen((GpuSeen("GPU-a", False, "lost", needs_reboot=True),)))
+    assert replace(plane.health(), host_name="node-a").to_json()["needs_reboot"] == {"node-a": "GPU-a: lost"}
+
+
 def test_need_for_a_reboot_reaches_health_and_metrics_until_it_ends() -> None:
     plane = FakeControlPlane()
     for is_lost in (True, False):

@@ -1,6 +1,7 @@
 """The supervisor as the control routes see it: its health, and what operators can ask of it."""
 
 import asyncio
+import socket
 import time
 from dataclasses import asdict, replace
 from typing import Any
@@ -70,6 +71,7 @@ class SupervisorControlPlane:
             build=_describe_build(node.model, links.frontend.weights_id),
             checkpoint_errors={name: record.checkpoint_error for name, record in links.roster.nodes.items()},
             last_exit=self._start.get("last_exit"),
+            host_name=socket.gethostname(),
             needs_restart=self._reloader.needs_restart,
             warnings=() if node.model is None else (node.model.warning, links.adapters.warning),
         )
