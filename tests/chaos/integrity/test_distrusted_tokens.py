@@ -12,7 +12,7 @@ import pytest
 
 from bench.lib.gateway import write_key
 from elastic_daemon.wire.corruption_fault import Corruption
-from tests.chaos.integrity.corruption import corrupt, corruptible_cluster, wait_for_finding
+from tests.chaos.integrity.corruption import corrupt, corruptible_cluster, wait_for_check, wait_for_finding
 from tests.e2e.cluster import PROMPTS, Trigger, expected_streams, run_streams, stream
 from tests.support.clock import prepare_step
 from tests.support.gateway import KEY, Gateway
@@ -48,6 +48,7 @@ def test_unsent_answers_are_generated_again_and_wrong_streams_end_with_an_error(
     env = prepare_step(socket_dir / "step", step_s) if step_s else {}
     with corruptible_cluster(socket_dir, *flags, **env) as cluster:
         (socket_dir / "step").touch()
+        wait_for_check(cluster, 1)  # or the next one could find the damage before any wrong token is sent
         answers, streams = asyncio.run(run())
         finding = wait_for_finding(cluster, 1)
     assert datetime.fromisoformat(finding["last_good_at"]).timestamp() <= finding["time"] <= time.time() + step_s
