@@ -14,6 +14,7 @@ from typing import Final, Protocol, assert_never
 
 import structlog
 
+from elastic_daemon.checkpoint.versions import get_config_entry
 from elastic_daemon.concurrency import BackgroundTasks, run_in_daemon_thread, run_with_restart
 from elastic_daemon.controller.experts.weights import list_shards
 from elastic_daemon.controller.protocol import Identity, LinksProbed, NetworkChanged, WeightFile
@@ -179,7 +180,7 @@ class Node:
 
     def _record_shards(self, shards: dict[str, str]) -> None:
         if shards and self.model is not None and self._record is not None:
-            self._tasks.spawn(self._record.store(shards))
+            self._tasks.spawn(self._record.store(shards | get_config_entry(self.model.files)))
 
     async def size_kv_pool(self, ranks: int, off_reason: str = "") -> None:
         """Size the pool by this node's memory, for the most `ranks` that it may ever run. Raise ConfigError."""

@@ -22,6 +22,7 @@ from elastic_daemon.controller.experts.weights import pack_tensors
 from elastic_daemon.controller.protocol import WeightFile
 
 CHUNK_BYTES: Final = 512 << 10  # stays in a core's cache between the read and the hash
+TAIL_BYTES: Final = 64 << 10  # more than a norm's weights, which two versions often share
 
 
 def hash_weight_file(path: str, on_progress: Callable[[], None] = lambda: None) -> WeightFile:
@@ -39,10 +40,12 @@ def hash_weight_file(path: str, on_progress: Callable[[], None] = lambda: None) 
                 remaining -= count
                 on_progress()
             digests[name] = digest.hexdigest()
+        last_bytes = os.pread(file.fileno(), TAIL_BYTES, max(0, status.st_size - TAIL_BYTES))
     if get_stamp(os.stat(path)) != get_stamp(status):
         raise ValueError("it is being written")
     total = xxh3_128("".join(sorted(digests.values())).encode()).hexdigest()
-    return WeightFile(os.path.basename(path), total, pack_tensors(digests), get_stamp(status), status.st_ino)
+    tail = xxh3_128(last_bytes).hexdigest() if any(last_bytes) else ""
+    return WeightFile(os.path.basename(path), total, pack_tensors(digests), get_stamp(status), status.st_ino, tail)
 
 
 class DigestCache:

@@ -24,8 +24,8 @@ def digest_files(files: Iterable[WeightFile]) -> str:
 
 
 def list_shards(files: Iterable[WeightFile]) -> dict[str, str]:
-    """Return the digests of the target model's files."""
-    return {file.name: file.digest for file in files if not file.name.startswith(DRAFT_PREFIX)}
+    """Return the digests of the target model's files, as `Shards`."""
+    return {file.name: f"{file.digest} {file.tail}".strip() for file in files if not file.name.startswith(DRAFT_PREFIX)}
 
 
 def pack_tensors(digests: Mapping[str, str]) -> bytes:

@@ -30,6 +30,7 @@ class WeightFile:
     tensors: bytes = field(default=b"", compare=False, repr=False)  # a compressed line for each, with its digest
     stamp: str = field(default="", compare=False)  # of the copy that was read; any write changes it
     inode: int = field(default=0, compare=False)
+    tail: str = field(default="", compare=False)  # a digest of its last bytes, unless these are all zero
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
-from elastic_daemon.checkpoint.versions import VersionCheck
+from elastic_daemon.checkpoint.versions import VersionCheck, get_config_entry
 from elastic_daemon.cluster.head_monitor import SLOW_SEARCH_INTERVAL_S
 from elastic_daemon.concurrency import run_in_daemon_thread
 from elastic_daemon.controller import protocol as p
@@ -103,7 +103,9 @@ class Startup:
         workers = (node.model for node in self.links.roster.workers if node.model is not None)
         served = tuple(one.last_served for one in (model, *workers))
         revision = peek_flag(self.links.get_settings().vllm_flags, "--revision") or ""
-        return VersionCheck(model.location, served, revision, model.commit, model.warning)
+        return VersionCheck(
+            model.location, served, revision, model.commit, model.warning, get_config_entry(model.files)
+        )
 
     # The first supervisor
 

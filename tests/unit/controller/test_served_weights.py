@@ -100,10 +100,20 @@ def as_files(shards):
         ([{}, OLD], MIXED, True),  # a new head, and a worker node that remembers
         ([OLD, MIXED], MIXED, False),  # accepted while the first node was away
         ([OLD], {}, False),  # dummy weights
+        ([{"1": "a x", "2": "b y"}], {"1": "A x", "2": "B y"}, True),  # every shard still has its old end
+        ([{"1": "a x", "2": "b y"}], {"1": "A X", "2": "B Y"}, False),
     ],
 )
 def test_only_a_partly_replaced_checkpoint_is_refused(served, shards, is_refused):
     assert bool(VersionCheck("/m", tuple(served)).find_refusal(shards)) is is_refused
+
+
+@pytest.mark.parametrize(
+    ("config", "shards", "is_refused"), [("c", OLD, False), ("C", OLD, True), ("c", NEW, False), ("C", NEW, False)]
+)
+def test_a_new_config_needs_new_shards(config, shards, is_refused):
+    check = VersionCheck("/m", (OLD | {"config.json": "c"},), config={"config.json": config})
+    assert ("config.json has changed" in (check.find_refusal(shards) or "")) is is_refused
 
 
 @pytest.mark.parametrize(("location", "commit"), [("/m", ""), ("s3://bucket/m", "ab" * 20)])

@@ -7,7 +7,8 @@ import shutil
 import pytest
 
 from elastic_daemon.checkpoint.safetensors_io import read_safetensors_header
-from elastic_daemon.controller.experts.weights import describe_difference
+from elastic_daemon.checkpoint.versions import VersionCheck
+from elastic_daemon.controller.experts.weights import describe_difference, list_shards
 from elastic_daemon.node import weight_digests
 from elastic_daemon.node.runtime.directory import RuntimeDir
 from elastic_daemon.node.weight_digests import DigestCache, hash_weight_file
@@ -22,6 +23,18 @@ NAME = "model.safetensors"
 def weights(tmp_path):
     (tmp_path / "model").mkdir()
     return shutil.copyfile(BUNDLED_MODEL / NAME, tmp_path / "model" / NAME)
+
+
+def test_a_file_that_is_half_overwritten_in_place_is_refused(weights):
+    def overwrite(end):
+        with open(weights, "r+b") as file:
+            file.seek(start := weights.stat().st_size // 4)
+            file.write(random.randbytes(end - start))
+        return list_shards([hash_weight_file(str(weights))])
+
+    check, size = VersionCheck("/m", (list_shards([hash_weight_file(str(weights))]),)), weights.stat().st_size
+    assert check.find_refusal(overwrite(size // 2))
+    assert check.find_refusal(overwrite(size)) is None
 
 
 @pytest.fixture
