@@ -25,7 +25,7 @@ POLL_INTERVAL_S: Final = 0.2
 class HeadActor:
     def __init__(self, master: ProcessId, resource: str) -> None:
         self._reservation = Reservation(resource)
-        self._keeper: threading.Thread | None = None
+        self._reservation_thread: threading.Thread | None = None
         threading.Thread(target=_exit_with, args=(master,), daemon=True).start()
 
     def take(self, count: int, allowed: Sequence[str] | None) -> list[str]:
@@ -33,9 +33,9 @@ class HeadActor:
 
     def keep(self, units: Sequence[str]) -> int:
         """Keep `units` reserved from now on. Return how many of them Ray has given to other jobs."""
-        if self._keeper is None:
-            self._keeper = threading.Thread(target=self._reservation.keep, args=(units,), daemon=True)
-            self._keeper.start()
+        if self._reservation_thread is None:
+            self._reservation_thread = threading.Thread(target=self._reservation.keep, args=(units,), daemon=True)
+            self._reservation_thread.start()
         return self._reservation.missing
 
 
